@@ -110,7 +110,26 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
     figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
     notes = ["This is all that would leave.", *figures.notes]
-    return [LookPart("rows", "The answer", notes, list(figures.headings), rows, {"rows": len(rows)})]
+    # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
+    bins = [
+        row
+        for row in rows
+        if (row[0] or "").startswith("bins of ")
+        if figures.headings[0] == "characteristic"
+    ]
+    rows = [row for row in rows if row not in bins]
+    parts = [LookPart("rows", "The answer", notes, list(figures.headings), rows, {"rows": len(rows)})]
+    if bins:
+        counts = [
+            [row[0], group, text]
+            for row in bins
+            for group, text in zip(figures.headings[1:-1:2], row[1:-1:2], strict=True)
+        ]
+        headings, note = ["figure", "group", "counts"], "These rounded counts would leave, too."
+        parts.append(
+            LookPart("rows", "The bins behind its medians", [note], headings, counts, {"rows": len(counts)})
+        )
+    return parts
 
 
 def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: ShareRelease) -> FigureTable:

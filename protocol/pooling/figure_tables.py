@@ -57,8 +57,8 @@ _CAUSES: Final = {
     "values": "two persons dominate the values, or nearly all values are equal. Ask for larger groups, or a median.",
     "remainder": "the table's total and the other groups would leave a few persons over. Merge the thin groups and the"
     " group with the range, with CASE or wider bins.",
-    "earlier": "together with an earlier question they would reveal a few persons. Ask for coarser groups, or ask the"
-    " site's officer to allow these figures.",
+    "earlier": "together with an earlier question they would reveal a few persons. Ask for other groups. If a"
+    " few rows have changed, wait until more have. The site's officer can also allow these figures.",
     "memory": "the memory of earlier answers is lost. Ask the site's operator.",
     "full": "the answer, or the memory of earlier answers, has reached its limit of figures. Ask for fewer groups, or"
     " ask the site's operator.",

@@ -83,7 +83,8 @@ _FORMULA: Final = re.compile('((?:\\A|[;,\t\r\n])[\\s"]*+)([=+\\-@\uff1d\uff0b\u
 class ResultTable:
     """A result as a table of Arrow, and as texts for people. The schema depends only on the question.
 
-    With `is_paper`, the texts are a Table 1, and a CSV file holds them. The table then has a row for each figure.
+    With `is_paper`, the texts are a Table 1, and a CSV file holds them, with the notes below.
+    The table then has a row for each figure.
     """
 
     table: Any
@@ -350,7 +351,8 @@ def write_result(result: ResultTable, path: Path) -> None:
             if path.suffix.lower() == ".csv":
                 file.write(_csv(result))
             else:
-                importlib.import_module("pyarrow.parquet").write_table(result.table, file)
+                noted = result.table.replace_schema_metadata({"comity notes": "\n".join(result.notes)})
+                importlib.import_module("pyarrow.parquet").write_table(noted, file)
             file.flush()
             os.fsync(file.fileno())
         draft.replace(path)
@@ -368,7 +370,11 @@ def _csv(result: ResultTable) -> bytes:
             return '"' + inert.replace('"', '""') + '"'
         return "" if value is None else _plain(value)
 
-    rows: list[Any] = [result.headings, *result.texts]
+    rows: list[Any] = [
+        result.headings,
+        *result.texts,
+        [" ".join(result.notes), *[None] * (len(result.headings) - 1)],
+    ]
     if not result.is_paper:
         rows = [result.table.column_names, *(row.values() for row in result.table.to_pylist())]
     text = "".join(",".join(map(cell, row)) + "\r\n" for row in rows)

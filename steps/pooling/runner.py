@@ -345,8 +345,8 @@ def _thin_keys(table: SiteTable, least: int) -> list[str]:
             names.append(column.name)
     sentence = (
         f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(names)}. A table by such a key"
-        " then also loses its next smallest group. Before the first question, map rare values with --value, or remove"
-        " these rows."
+        " then also loses its next smallest group. If that is a gap or a typo, mend it before the first question."
+        " Askers can learn which other keys these persons have: to keep a rare diagnosis to yourself, add --without."
     )
     return [sentence] if names else []
 

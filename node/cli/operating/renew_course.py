@@ -228,6 +228,11 @@ def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None
         lines,
         f"Nothing needs renewal now.{upcoming}",
     )
+    if any((row.ending.kind, row.action) == ("offer", "renew") for row in rows):
+        out.print(
+            "An offer with --cut gets a new data cut. If that adds only a few rows, many figures stay at your site:"
+            " `comity offer` counts the rows that wait."
+        )
 
 
 def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_running: bool) -> None:

@@ -14,7 +14,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.options import CommonOptions, DaysOption, argument, flag, number, option
-from comity.node.cli.terminal.output import Console, show, show_lines, table
+from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short
 from comity.node.client.problems import Refused
@@ -24,7 +24,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.pool_forms import OfferForm, OwnOffer, QuestionEntry
+    from comity.node.client.pool_forms import OfferedTable, OfferEntry, OfferForm, OwnOffer, QuestionEntry
 
 SQL_SHOWN: Final = 80
 _RISK_OF_LEAVE: Final = (
@@ -37,7 +37,7 @@ _RISK_OF_LOSS: Final = (
 )
 _COST_OF_CHANGES: Final = (
     "Figures have left about this table. A few new rows, or one withdrawal, can cost half of the figures that are asked"
-    " for again. So add rows in large batches, with --cut."
+    " for again, or every mean. So add rows in large batches, with --cut."
 )
 _STATES: Final = {
     "": "was not asked for",
@@ -163,12 +163,34 @@ def offer(
         _list(at, client, limit)
 
 
-def _table_for(at: CommonOptions, source: str) -> str:
+def _offered_tables(at: CommonOptions) -> list[OfferedTable]:
     from comity.node.client import NodeClient, pool_client
 
-    client = NodeClient.of_home(at.hand().home.path).within(at.coalition)
-    names = {offered.terms.name for offered in pool_client.offered_tables(client)}
+    return pool_client.offered_tables(NodeClient.of_home(at.hand().home.path).within(at.coalition))
+
+
+def _table_for(at: CommonOptions, source: str) -> str:
+    names = {offered.terms.name for offered in _offered_tables(at)}
     return names.pop() if len(names) == 1 else Path(source).stem.lower()
+
+
+def _own_entry(at: CommonOptions, name: str) -> OfferEntry | None:
+    member = at.hand().config().member
+    entries = (
+        entry for offered in _offered_tables(at) if offered.terms.name == name for entry in offered.offers
+    )
+    return next((entry for entry in entries if entry.site == member), None)
+
+
+def _dropped_options(before: OfferEntry, now: OfferEntry) -> list[str]:
+    """The options by which an earlier offer was stricter."""
+    options = [f"--approval {word(name)}" for name in before.approvals if name not in now.approvals]
+    if before.least_group > now.least_group:
+        options.append(f"--least-group {before.least_group}")
+    if not now.askers:
+        options += (f"--asker {member}" for member in before.askers)
+    options += (f"--without {word(name)}" for name in before.lacks if name not in now.lacks)
+    return [*options, "--cut"] if before.cut and not now.cut else options
 
 
 def _local_zone() -> str:
@@ -214,6 +236,7 @@ def _file_and_asset(source: str) -> tuple[str, str]:
 def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
     from comity.node.client import NodeError, pool_client
 
+    before = _own_entry(at, form.table)
     with work("reading the table", as_json=at.as_json):
         try:
             offered = pool_client.offer(client, form)
@@ -221,6 +244,11 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
             if exc.code == "offer_refused":
                 raise _MisfitsError(exc.code, exc.message, hint=exc.hint) from None
             raise
+    if before is not None and (dropped := _dropped_options(before, offered.entry)):
+        warn(
+            [f"your offer before had {' '.join(dropped)}, and this one does not: repeat it to keep that"],
+            strict=False,
+        )
     lines = _offer_lines(offered)
     if not form.asset:
         lines.append(

@@ -348,6 +348,9 @@ def test_new_rows_wait_for_the_next_data_cut(members, table):
     renewed = north.says("offer", file, "--as", table, "--cut")
     assert ("can cost half" in renewed, "or have a rare one, in: sex." in renewed) == (True, True)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
+    stricter = ("--cut", "--least-group", "9", "--approval", "officer")
+    north.comity("offer", file, "--as", table, *stricter)
+    assert "had --approval officer --least-group 9, and" in north.says("offer", file, "--as", table, "--cut")
 
     offers = (body for body in map(decode_body, north.records("study", "offer")) if body.table == table)
     next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()

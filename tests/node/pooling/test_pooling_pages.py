@@ -44,7 +44,9 @@ def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
         assert [line.split() for line in shown[:3]] == [line.split() for line in table]
         question, *table = describing.splitlines()
         command_line.comity(*shlex.split(question)[2:], "--home", institute.home)
-        for line, saved in zip(table, csv.reader(Path("table1.csv").read_text().splitlines()), strict=True):
+        for line, saved in zip(
+            table, csv.reader(Path("table1.csv").read_text().splitlines()[:-1]), strict=True
+        ):
             cells = re.split("  +", line)[:-1]
             assert saved[: len(cells)] == cells
         pooling, verifying = proving.splitlines()

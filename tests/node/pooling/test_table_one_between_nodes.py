@@ -32,16 +32,20 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
         assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
 
         asset, person = asked(north, "visits")["answer_asset"], officer(north)
-        (seen,) = north.comity("release", "show", asset, *person)["parts"]
+        seen, bins = north.comity("release", "show", asset, *person)["parts"]
+        assert [row[:2] for row in bins["rows"]] == [
+            ["bins of days", group] for group in ("all", "female", "male")
+        ]
         assert {row[0]: row[1] for row in seen["rows"]}.items() >= {("n", "140"), ("sum of days", "770")}
         north.comity("release", "approve", asset, "--to", INSTITUTE, "--yes", *person)
         result = institute.comity(*describe, "--out", tmp_path / "t.csv", "--proof", tmp_path / "t.proof")
         assert [site for site, day in result["cuts"].items() if day] == [NORTH]
         assert f"age is left out: it is not offered by {SOUTH}" in str(result["notes"])
-        paper = list(csv.reader((tmp_path / "t.csv").read_text().splitlines()))
+        *paper, note = csv.reader((tmp_path / "t.csv").read_text().splitlines())
         assert ["ward=icu, n (%)", "80 (40.0%)", "2 of 2", "40 (40.0%)"] in [row[:4] for row in paper]
 
         cut = f"Data cut: {NORTH} on {result['cuts'][NORTH]}"
+        assert cut in note[0]
         verified = command_line.comity("verify", tmp_path / "t.proof", "--roots", roots(institute)).output
         assert (cut in verified, "80 (40.0%)" in verified, "bins of" in verified) == (True, True, False)
         page = pool_client.figures(institute.reader(), result["version"])
