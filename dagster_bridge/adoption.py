@@ -32,6 +32,7 @@ from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.course.asking import PERMITTED, decided, listed
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
@@ -352,7 +353,7 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
         raise _NotAdoptableError("no policy covers it")
     if output is None or output.mode not in PERMITTED:
         reasons = next(
-            (entry for entry in answer.left_out if entry.asset.partition("/")[2] == version.asset), answer
+            (entry for entry in answer.left_out if AssetName.of_id(entry.asset).path == version.asset), answer
         )
         raise _NotAdoptableError(listed(reasons.causes or reasons.needs))
     if version.content.seal:

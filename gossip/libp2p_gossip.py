@@ -111,7 +111,8 @@ class OneTopicRouter(GossipSub):
         for ihave in self._of_our_topic(control.ihave):
             ids = [msg_id for msg_id in _distinct_ids(ihave.messageIDs[:NAMED_MAX]) if not self._seen(msg_id)]
             kept.control.ihave.append(rpc_pb2.ControlIHave(topicID=self._topic, messageIDs=_in_hex(ids)))
-        for iwant in control.iwant[:1]:
+        if control.iwant:
+            iwant = control.iwant[0]
             ids = [
                 msg_id for msg_id in _distinct_ids(iwant.messageIDs[:IDS_MAX]) if msg_id in self.mcache.msgs
             ]

@@ -652,7 +652,8 @@ class Libp2pTransport:
     async def _get_circuit(self, contact: _Contact, nursery: trio.Nursery) -> Circuit | None:
         """Wait for the peer's circuit, or ask relays for one. The relay that was tried last is asked last."""
         circuits, peer_id = self._shared.circuits, contact.peer_id
-        with trio.move_on_after(DIRECT_FIRST_S + TURN_S * (self._key > contact.peer.transport_key)):
+        turn_s = TURN_S if self._key > contact.peer.transport_key else 0
+        with trio.move_on_after(DIRECT_FIRST_S + turn_s):
             while circuits.to(peer_id) is None:
                 await contact.stirred.wait()
                 contact.stirred = trio.Event()
@@ -671,8 +672,8 @@ class Libp2pTransport:
         try:
             await stream.widen()
             # The relay may be a peer of another coalition only.
-            for transport in self._shared.knowing(circuit.neighbour)[:1]:
-                contact.relayed = (asking, str(transport.name_of(circuit.neighbour)))
+            if transports := self._shared.knowing(circuit.neighbour):
+                contact.relayed = (asking, str(transports[0].name_of(circuit.neighbour)))
                 self._stream_changed(contact, came=True)
                 await asking.run()
         finally:

@@ -24,6 +24,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord, assemble, decode_record
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
@@ -110,7 +111,7 @@ class EpochState:
 
     def writer_of(self, asset: str) -> str | None:
         """The member in whose namespace an asset lies."""
-        domain = asset.split("/", 1)[0]
+        domain = AssetName.of_id(asset).member
         for member in self.members.values():
             if domain in member.namespaces:
                 return member.id

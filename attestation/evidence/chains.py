@@ -106,9 +106,8 @@ class ChainSearch:
                 )
                 continue
             elif below >= most:
-                gaps.append(
-                    f"The chain has more than {most} authorities. {_UPGRADE * (not self.is_fourth)}".strip()
-                )
+                gap = f"The chain has more than {most} authorities."
+                gaps.append(gap if self.is_fourth else f"{gap} {_UPGRADE}")
                 continue
             elif issuer.may_issue(below):
                 above = self._paths(issuer, below + 1, gaps)

@@ -229,8 +229,10 @@ def _withdrawn_reports(
         if record.header.kind in TAKING_BACK:
             for subject in record.header.subject:
                 about.setdefault(subject, []).append(record)
+    if not about:
+        return frozenset()
     silent: set[bytes] = set()
-    for record_id, record in whole.items() if about else ():
+    for record_id, record in whole.items():
         if record_id in relied or not is_report(record):
             continue
         way = way_up(record, links)

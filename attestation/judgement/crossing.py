@@ -81,7 +81,8 @@ class Vouchers:
             return defer("input_not_vouched", input=source.asset)
         elif isinstance(source, Input):
             keys = self._keys_behind(source.actuation.body)
-        for carrier, coalition, _ in sorted(key for key in keys if not self.has(key)):
+        if missing := [key for key in keys if not self.has(key)]:
+            carrier, coalition, _ = min(missing)
             if coalition not in self.recognitions:
                 return defer("input_not_vouched", input=source.asset)
             name = self.recognitions[coalition].name

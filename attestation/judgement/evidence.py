@@ -192,7 +192,8 @@ def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> Eviden
 
 
 def _record_ids_text(references: Sequence[AnyRecord]) -> str:
-    return f"record{'s' * (len(references) > 1)} {', '.join(short(record.id) for record in references)}"
+    noun = "records" if len(references) > 1 else "record"
+    return f"{noun} {', '.join(short(record.id) for record in references)}"
 
 
 @lru_cache(maxsize=16)

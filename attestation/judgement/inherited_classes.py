@@ -307,8 +307,9 @@ def listing(governance: Governance, asset: str) -> ColumnsByLabel:
     classed: ColumnsByLabel = defaultdict(set)
     for bundle in governance.bundles:
         rule = bundle.rule_for(asset)
-        for name, keys in _keys_listed(rule).items() if rule is not None else ():
-            classed[name, asset] |= keys
+        if rule is not None:
+            for name, keys in _keys_listed(rule).items():
+                classed[name, asset] |= keys
     return classed
 
 
@@ -333,9 +334,10 @@ def naming(governance: Governance, asset: str) -> ColumnsByLabel:
 def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
     rule = bundle.rule_for(asset) if bundle.edition >= Edition.FOURTH else None
     by_class = defaultdict[str, set[bytes]](set)
-    for column in rule.column_classes if rule is not None else ():
-        if column.column_class != PLAIN:
-            by_class[column.column_class].add(key_in_policy(column.name))
+    if rule is not None:
+        for column in rule.column_classes:
+            if column.column_class != PLAIN:
+                by_class[column.column_class].add(key_in_policy(column.name))
     return by_class
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from comity.attestation.judgement.reporting_rights import ReportingRights, may_report
 from comity.protocol.bodies.execution import Actuation, Observation, Verification
 from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 
 ASSET_CHECK: Final = "asset_check"
@@ -41,7 +42,7 @@ def checks_passed(
                 passed[subject] |= names
     by_path: dict[str, set[str]] = {}
     for source in inputs:
-        _, _, path = source.body.asset.partition("/")
+        path = AssetName.of_id(source.body.asset).path
         by_path[path] = by_path.get(path, passed[source.id]) & passed[source.id]
     checks = (f"{path}:{name}" for path, names in by_path.items() for name in names)
     return frozenset(check for check in checks if len(check) <= NAME_BYTES_MAX)

@@ -114,8 +114,9 @@ def gather(
             take(holdings.get(link.body.previous))
     for record in offered:
         take(record)
-        for challenge in record.body.challenges if isinstance(record.body, Attestation) else ():
-            take(holdings.get(challenge))
+        if isinstance(record.body, Attestation):
+            for challenge in record.body.challenges:
+                take(holdings.get(challenge))
     inputs = sorted(intent.body.inputs())
     lineage, missing = lineage_of(inputs, holdings.get)
     if holdings.edition is Edition.FIRST or missing:

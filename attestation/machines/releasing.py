@@ -315,8 +315,9 @@ def release_needs(
         name for person in people for name in _approver_classes(holdings, governance, person, version, t)
     }
     approved -= set(each_version)
-    for record, names in copy_answers(holdings, governance, version, member, t) if each_version else ():
-        approved.update(names if record.body.claim == RELEASED_TO else ())
+    if each_version:
+        for record, names in copy_answers(holdings, governance, version, member, t):
+            approved.update(names if record.body.claim == RELEASED_TO else ())
     agreed = {record.member for record in heard if _is_of_organization(governance, record)}
     transitions = _transitions(holdings, version.body.asset, state.purpose, t)
     agreed |= {record.member for record in transitions if record.body.type == "release"}

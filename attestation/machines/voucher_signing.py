@@ -86,9 +86,9 @@ class VoucherChecker:
             if as_crossed != crossing.state or not covers(crossing.state, state):
                 return refuse("state_differs", **version_named(checked.actuation))
         destination = Destination(to, crossing.asset, crossing.purpose)
-        for owner in self.not_agreeing(crossing.versions, crossing.state.owners, destination):
-            lack = self.voucher_lacking(crossing.versions, owner)
-            return lack or defer("owner_not_agreed", member=owner, asset=crossing.asset, to=to.hex())
+        if owners := self.not_agreeing(crossing.versions, crossing.state.owners, destination):
+            lack = self.voucher_lacking(crossing.versions, owners[0])
+            return lack or defer("owner_not_agreed", member=owners[0], asset=crossing.asset, to=to.hex())
         return None
 
     def voucher_lacking(self, versions: tuple[bytes, ...], owner: str) -> Finding | None:

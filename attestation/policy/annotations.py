@@ -205,8 +205,10 @@ def parse_terms(text: str) -> Terms:
 
 
 def _parameters(text: str | None) -> dict[str, Parameter]:
+    if text is None:
+        return {}
     parameters: dict[str, Parameter] = {}
-    for part in text.split(",") if text is not None else ():
+    for part in text.split(","):
         match = _PARAMETER.fullmatch(part)
         if match is None or len(match["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))

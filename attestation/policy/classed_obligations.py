@@ -54,8 +54,10 @@ def with_columns(
 def with_copies(outcome: Outcome, notes: Sequence[ColumnNote]) -> Outcome:
     """An outcome whose replacements also name the copies of their columns."""
     copies = [note for note in notes if note.copy_of]
+    if not copies:
+        return outcome
     added: list[Obligation] = []
-    for obligation in outcome.obligations if copies else ():
+    for obligation in outcome.obligations:
         if obligation.code in REPLACEMENTS:
             replaced = {column_key(column_spelled(name)) for name in columns_of(obligation.parameters)}
             names = [note.name for note in copies if replaced.intersection(map(column_key, note.copy_of))]

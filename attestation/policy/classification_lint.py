@@ -21,6 +21,7 @@ from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.writing.spelling import AssetName, parts_of
 
 Key: TypeAlias = tuple[str | int, ...]
 
@@ -68,26 +69,26 @@ def classification_doubts(
 
 def _unmatched_doubt(index: int, pattern: str, namespaces: frozenset[str] | None) -> Doubt | None:
     """A pattern that matches no asset of any member."""
-    domain, slash, path = pattern.partition("/")
-    dotted = "." in domain
+    name = AssetName.of_id(pattern)
+    domain, has_path, dotted = name.member, "/" in pattern, "." in name.member
     hint = ""
     if domain == "*" or (dotted if namespaces is None else domain in namespaces):
-        if slash:
+        if has_path:
             return None
         message = f"{pattern} matches no asset: a pattern has a path behind the member's domain"
         hint = f"{domain}/**"
     elif namespaces is None:
         message = f"{pattern} begins with {domain}, which does not look like a member's domain"
-        if not slash:
+        if not has_path:
             message = (
                 f"{pattern} matches no asset: a pattern begins with a member's domain, or with * for any"
             )
         hint = f"*/{pattern}"
     else:
         message = f"{pattern} matches no member's asset"
-        near = nearest(domain, sorted(namespaces)).removesuffix("?") if slash or dotted else ""
+        near = nearest(domain, sorted(namespaces)).removesuffix("?") if has_path or dotted else ""
         if near:
-            hint = f"{near}/{path or '**'}"
+            hint = f"{near}/{name.path or '**'}"
         elif not dotted:
             hint = f"*/{pattern}"
     advice = f"did you mean {hint}?" if hint else f"members write in {_listed(sorted(namespaces or ()))}"
@@ -98,11 +99,11 @@ def _shadowed_doubt(
     index: int, earlier: _Earlier, rule: AssetRule, namespaces: frozenset[str] | None
 ) -> Doubt | None:
     """A pattern behind others that match all its assets, if their entries have another content."""
-    domain, _, path = rule.pattern.partition("/")
-    wider = next((entry for entry in earlier.of(domain, "*") if _covers(_path(entry), path)), None)
+    name = AssetName.of_id(rule.pattern)
+    wider = next((entry for entry in earlier.of(name.member, "*") if _covers(_path(entry), name.path)), None)
     holding = [wider] if wider is not None else []
-    if not holding and domain == "*":
-        holding = _wider_for_each(earlier, sorted(namespaces or ()), path)
+    if not holding and name.member == "*":
+        holding = _wider_for_each(earlier, sorted(namespaces or ()), name.path)
     if all(_entry_content(entry) == _entry_content(rule) for entry in holding):
         return None
     before = " and ".join(entry.pattern for entry in holding)
@@ -138,7 +139,7 @@ class _Earlier:
         self._by_domain: dict[str, list[tuple[int, AssetRule]]] = {}
 
     def add(self, index: int, rule: AssetRule) -> None:
-        self._by_domain.setdefault(rule.pattern.partition("/")[0], []).append((index, rule))
+        self._by_domain.setdefault(AssetName.of_id(rule.pattern).member, []).append((index, rule))
 
     def of(self, *domains: str) -> Iterator[AssetRule]:
         """The entries of some domains, in the order of the policy."""
@@ -147,7 +148,7 @@ class _Earlier:
 
 
 def _path(rule: AssetRule) -> str:
-    return rule.pattern.partition("/")[2]
+    return AssetName.of_id(rule.pattern).path
 
 
 def _covers(wider: str, path: str) -> bool:
@@ -155,7 +156,7 @@ def _covers(wider: str, path: str) -> bool:
     if wider.endswith("**"):
         return path.startswith(wider[:-2])
     if wider.endswith("*"):
-        return path.rpartition("/")[0] == wider.rpartition("/")[0] and not path.endswith("**")
+        return parts_of(path)[:-1] == parts_of(wider)[:-1] and not path.endswith("**")
     return wider == path
 
 

@@ -167,14 +167,15 @@ def person_doubt(
         *(name for name in columns if _PERSON_ID.fullmatch(" ".join(words_of(column_as_written(name))))),
         *(name for wanted in _PERSON_CLASSES for name, kind in columns.items() if kind == wanted),
     ]
-    for name in (name for name in map(column_as_written, names) if column_spelled(name) not in group):
-        several = obligation.parameters.get("columns")
-        naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
-        parameters = f"{naming}, rows={obligation.parameters['rows']}"
-        hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
-        text = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
-        return "persons_not_counted", f"{text}: {hint} counts persons", hint
-    return None
+    name = next((name for name in map(column_as_written, names) if column_spelled(name) not in group), None)
+    if name is None:
+        return None
+    several = obligation.parameters.get("columns")
+    naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
+    parameters = f"{naming}, rows={obligation.parameters['rows']}"
+    hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
+    text = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
+    return "persons_not_counted", f"{text}: {hint} counts persons", hint
 
 
 @dataclass(frozen=True, slots=True)

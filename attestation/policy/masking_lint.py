@@ -34,7 +34,7 @@ from comity.protocol.deciding.value_obligations import (
 )
 from comity.protocol.errors import DecodeError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import asset_spelled, column_as_written
+from comity.protocol.writing.spelling import AssetName, asset_spelled, column_as_written
 
 _GUESSED: Final = {
     "birth(day|date)?|dob|born|geburt(s(tag|datum))?|geboren|naissance|nacimiento|date|datum": "to=year",
@@ -72,8 +72,9 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
     entry = duty.entry[1] if duty.entry is not None else None
     classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}
     columns = columns_named(duty.obligation, entry)
-    for name in columns if code == PSEUDONYM else ():
-        yield from _guessable_doubts(name, classes.get(name.casefold(), ""))
+    if code == PSEUDONYM:
+        for name in columns:
+            yield from _guessable_doubts(name, classes.get(name.casefold(), ""))
     if entry is None:
         return
     lacking = [name for name in columns if name.casefold() not in classes]
@@ -89,7 +90,7 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
 def _entry_of(path: str, names: PolicyNames) -> AssetRule | None:
     """The entry for an asset of the writer, whoever that is."""
     for entry in names.assets or ():
-        if pattern_matches(f"*/{entry.pattern.partition('/')[2]}", f"a/{path}"):
+        if pattern_matches(f"*/{AssetName.of_id(entry.pattern).path}", f"a/{path}"):
             return entry
     return None
 

@@ -144,9 +144,12 @@ def rule_beyond(text: str, edition: Edition) -> str:
     Raises:
         DecodeError: as `compile_rules`.
     """
-    for rule in compile_rules(text).rules if text and edition < Edition.FIFTH else ():
+    if not text or edition >= Edition.FIFTH:
+        return ""
+    for rule in compile_rules(text).rules:
         used = {(term.code, name) for term in rule.effects.obliges for name in term.parameters}
-        for code, name in sorted(used & {("min_group_rows", "columns"), ("fixed", "text")}):
+        if newest := used & {("min_group_rows", "columns"), ("fixed", "text")}:
+            code, name = min(newest)
             return f"the rule {rule.id} uses `{name}` in {code}"
         if edition >= Edition.FOURTH:
             continue

@@ -27,6 +27,7 @@ from comity.protocol.writing.identifiers import (
     member_of,
     pattern_matches,
 )
+from comity.protocol.writing.spelling import AssetName, parts_of
 
 Kind: TypeAlias = Literal[
     "asset",
@@ -294,19 +295,19 @@ class PolicyNames:
         near = nearest(text, candidates)
         if near or fits("asset", text):
             return near
-        by_path = {candidate.partition("/")[2]: candidate for candidate in reversed(candidates)}
-        path = nearest(text.rpartition("/")[2], by_path)
+        by_path = {AssetName.of_id(candidate).path: candidate for candidate in reversed(candidates)}
+        path = nearest(parts_of(text)[-1], by_path)
         return f"{by_path[path[:-1]]}?" if path else ""
 
     def _assets_beside(self, text: str) -> Iterator[str]:
         """The ids and patterns of assets that may have been meant by a text."""
-        domain, slash, _ = text.partition("/")
         writers = sorted(self.namespaces or ())
-        if slash and (not writers or domain in writers):
+        domain, *path = parts_of(text)
+        if path and (not writers or domain in writers):
             writers = [domain]
         for pattern in sorted(self.patterns or ()):
-            first, _, path = pattern.partition("/")
-            if first == "*" and writers:
-                yield from (f"{writer}/{path}" for writer in writers)
+            name = AssetName.of_id(pattern)
+            if name.member == "*" and writers:
+                yield from (f"{writer}/{name.path}" for writer in writers)
             else:
                 yield pattern

@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import InputForm, OutputForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.writing.spelling import AssetSlot, asset_spelled
 from comity.steps.storage.declared_columns import DeclaredColumns
 
 if TYPE_CHECKING:
@@ -203,25 +203,27 @@ def inputs_read(
     """
     if outputs:
         _require_sources_named(where, graph, read)
-    slots: set[tuple[str, str]] = set()
+    slots: set[AssetSlot] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
         for key in read:
             name = name_of(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
-                slots.add((name, ""))
+                slots.add(AssetSlot(name, ""))
                 continue
             for child in outputs:
                 if key not in graph.get(child).parent_keys:
                     continue
                 for partition in partitions if graph.get(child).partitions_def is not None else (None,):
                     mapped = graph.get_parent_partition_keys_for_child(partition, key, child)
-                    slots.update((name, str(part)) for part in mapped.partitions_subset.get_partition_keys())
+                    slots.update(
+                        AssetSlot(name, str(part)) for part in mapped.partitions_subset.get_partition_keys()
+                    )
                     if len(slots) > INPUTS_MAX:
                         raise ConfigError(
                             f"{where} reads more than {INPUTS_MAX} partitions at once: run it in smaller ranges"
                         )
             if not outputs:
-                slots.update((name, part) for part in partitions or ("",))
+                slots.update(AssetSlot(name, part) for part in partitions or ("",))
     return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(slots))
 
 

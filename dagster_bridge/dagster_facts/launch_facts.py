@@ -29,12 +29,10 @@ from comity.dagster_bridge.dagster_facts.internals import partition_loading_cont
 from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputForm, LaunchedStep, OutputForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetSlot
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
-
-Slot = tuple[str, str]
-"""An asset's name, and a partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,7 @@ class PlannedStep:
     keys: Mapping[str, dg.AssetKey]
     outputs: tuple[OutputForm, ...]
     inputs: tuple[InputForm, ...]
-    inside: frozenset[Slot] = frozenset()
+    inside: frozenset[AssetSlot] = frozenset()
     outside: tuple[InputForm, ...] = ()
     """The inputs, with those that the run itself makes replaced by what these are made of."""
     together: bool = False
@@ -57,8 +55,8 @@ class PlannedStep:
     """Whether it pools answers, or reads what the run pools. Only its step can know the owners of its inputs."""
 
     @property
-    def slots(self) -> frozenset[Slot]:
-        return frozenset((output.asset, output.partition) for output in self.outputs)
+    def slots(self) -> frozenset[AssetSlot]:
+        return frozenset(AssetSlot(output.asset, output.partition) for output in self.outputs)
 
     def launched(self, purpose: str) -> LaunchedStep:
         """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
@@ -193,7 +191,7 @@ def _partitions(
 
 def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     """The units with `inside` and `outside` filled in, each after the units that make its inputs."""
-    maker: dict[Slot, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
+    maker: dict[AssetSlot, PlannedStep] = {slot: unit for unit in units for slot in unit.slots}
     done: dict[str, PlannedStep] = {}
     waiting = list(units)
     while waiting:
@@ -205,24 +203,24 @@ def _in_order(units: list[PlannedStep]) -> tuple[PlannedStep, ...]:
     return tuple(done.values())
 
 
-def _makers(unit: PlannedStep, maker: Mapping[Slot, PlannedStep]) -> set[str]:
-    names = {maker[slot].name for read in unit.inputs if (slot := (read.asset, read.partition)) in maker}
-    return names - {unit.name}
+def _makers(unit: PlannedStep, maker: Mapping[AssetSlot, PlannedStep]) -> set[str]:
+    slots = (AssetSlot(read.asset, read.partition) for read in unit.inputs)
+    return {maker[slot].name for slot in slots if slot in maker} - {unit.name}
 
 
 def _with_inputs_traced(
-    unit: PlannedStep, maker: Mapping[Slot, PlannedStep], done: Mapping[str, PlannedStep]
+    unit: PlannedStep, maker: Mapping[AssetSlot, PlannedStep], done: Mapping[str, PlannedStep]
 ) -> PlannedStep:
-    inside: set[Slot] = set()
-    outside: set[Slot] = set()
+    inside: set[AssetSlot] = set()
+    outside: set[AssetSlot] = set()
     for unit_input in unit.inputs:
-        slot = (unit_input.asset, unit_input.partition)
+        slot = AssetSlot(unit_input.asset, unit_input.partition)
         source = maker.get(slot)
         if source is None or source.name == unit.name:
             outside.add(slot)
         elif source.name in done:
             inside.add(slot)
-            outside.update((far.asset, far.partition) for far in done[source.name].outside)
+            outside.update(AssetSlot(far.asset, far.partition) for far in done[source.name].outside)
     forms = tuple(InputForm(asset=asset, partition=partition) for asset, partition in sorted(outside))
     awaits = unit.awaits_answers or any(done[maker[slot].name].awaits_answers for slot in inside)
     return replace(unit, inside=frozenset(inside), outside=forms, awaits_answers=awaits)

@@ -505,7 +505,9 @@ def loaded_by_other_ops(
 
 def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
     """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
-    for key in assets.keys if assets is not None else ():
-        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key)) if assets else None
+    if assets is None:
+        return
+    for key in assets.keys:
+        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key))
         if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
             yield key

@@ -74,10 +74,11 @@ def _of_model(
     manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
     holders = (metadata.get("dagster_dbt/project"), *resources)
     folders = filter(None, (getattr(holder, "project_dir", None) for holder in holders))
-    for project in map(read, map(str, folders)) if model in manifest.get("nodes", ()) else ():
-        is_its = project.name == manifest["metadata"].get("project_name")
-        if is_its and (lists := project.of_node(manifest, model)):
-            return replace(of_op(), lists=[*of_op().lists, *lists])
+    if model in manifest.get("nodes", ()):
+        for project in map(read, map(str, folders)):
+            is_its = project.name == manifest["metadata"].get("project_name")
+            if is_its and (lists := project.of_node(manifest, model)):
+                return replace(of_op(), lists=[*of_op().lists, *lists])
     raise ConfigError(f"{model} has no source")
 
 

@@ -16,6 +16,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partition_of, partitions_of
 from comity.node.client import CheckForm, NodeClient, NodeError
+from comity.protocol.writing.spelling import AssetSlot
 from comity.steps.course.errors import unavailable
 from comity.steps.tables.formats import unwritable
 
@@ -31,14 +32,14 @@ _CURE: Final = (
 class CheckReports:
     """The checks of one step.
 
-    `reads` and `written` map (asset, partition) to the id of the version's record. `makes` are the assets that the
+    `reads` and `written` map a slot to the id of the version's record. `makes` are the assets that the
     step makes. A result for one of these is about the new version, even if the step read another partition of it.
     """
 
     client: NodeClient
-    reads: dict[tuple[str, str], str]
+    reads: dict[AssetSlot, str]
     makes: frozenset[str] = frozenset()
-    written: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
+    written: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
     _waiting: list[CheckForm] = field(default_factory=list[CheckForm])
     """Results for versions that are not made yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
@@ -81,7 +82,7 @@ class CheckReports:
 
     def promoted(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
-        self.written[asset, partition] = version
+        self.written[AssetSlot(asset, partition)] = version
         for form in self._waiting:
             if form.asset == asset and form.partition in ("", partition):
                 self._report(None, replace(form, partition=partition, actuation=version))

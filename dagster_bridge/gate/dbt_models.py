@@ -24,6 +24,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.node.client import LeftOut, PermittedOutput, SourcesForm, StepAnswer, TermForm
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
 from comity.steps.storage.port import UNBOUND, MeasuredVersion
 
@@ -47,7 +48,7 @@ class DbtModels:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
         models = {
-            self.ids[output.asset.partition("/")[2]]: replace(output, values=None) for output in outputs
+            self.ids[AssetName.of_id(output.asset).path]: replace(output, values=None) for output in outputs
         }
         stopped = {self.ids[name]: cause for name, cause in _stops(refused) if name in self.ids}
         left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
@@ -63,7 +64,7 @@ class DbtModels:
 
     def observe(self, exports: Iterable[PermittedOutput]) -> None:
         """Let dbt build as it would alone, and note the columns of some models."""
-        models = {self.ids[output.asset.partition("/")[2]]: output for output in exports}
+        models = {self.ids[AssetName.of_id(output.asset).path]: output for output in exports}
         self._plan = replace(self._plan, models=models, in_audit_mode=True)
 
     def governed_command(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
@@ -130,7 +131,7 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
     """Name the models that dbt does not build, each with its reason."""
     if not names:
         return
-    reasons = {output.asset.partition("/")[2]: _reason(output) for output in answer.left_out}
+    reasons = {AssetName.of_id(output.asset).path: _reason(output) for output in answer.left_out}
     lines = [
         f"{name}: {reasons.get(name, 'the permit does not list it')}" for name in names[:LEFT_OUT_SAID_MAX]
     ]
@@ -146,7 +147,7 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
 def _stops(refused: Iterable[LeftOut]) -> Iterator[tuple[str, TermForm]]:
     """The exports that have no permit because all listed columns are personal, each with its error."""
     for output in refused:
-        name, causes = output.asset.partition("/")[2], {cause.code: cause for cause in output.causes}
+        name, causes = AssetName.of_id(output.asset).path, {cause.code: cause for cause in output.causes}
         if {"personal_kept", "extent_empty"} <= causes.keys():
             yield name, replace(causes["personal_kept"], message=f"{name}: {_reason(output)}")
 

@@ -52,8 +52,10 @@ def send_if_unseen(
 
 def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: WeakSigns) -> None:
     """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
+    if step.dbt is not None:
+        return
     scan = cache(partial(own_writes, function_of(context.op_def)))
-    for origin in origins_of(context) if step.dbt is None else ():
+    for origin in origins_of(context):
         under_permit = step.under_permit(context, origin.key)
         if under_permit is None:
             continue

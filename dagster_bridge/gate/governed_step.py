@@ -39,10 +39,11 @@ from comity.dagster_bridge.gate.subject_columns import require_indexable
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.writing.spelling import AssetName, asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
+from comity.steps.course.starts import slot_of
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
@@ -226,7 +227,7 @@ class GovernedStep(Course):
         writes = self.unbound.writes
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
             return
-        if self.may_govern(self.origins | {output.asset.partition("/")[2]}):
+        if self.may_govern(self.origins | {AssetName.of_id(output.asset).path}):
             raise WriteRefused(
                 f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data are"
                 f" stored, so nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it"
@@ -272,7 +273,7 @@ class GovernedStep(Course):
 
     def output_metadata(self, output: PermittedOutput) -> Metadata:
         """The metadata of a materialization that describe the decision behind it."""
-        answer = self._begun.get((output.asset, output.partition), self).answer
+        answer = self._begun.get(slot_of(output), self).answer
         metadata: Metadata = {
             OUTCOME: dg.MetadataValue.text(output.mode),
             INTENT: dg.MetadataValue.text(self.answer.intent),
@@ -280,7 +281,8 @@ class GovernedStep(Course):
         }
         if self.answer.apart:
             metadata[REALM] = dg.MetadataValue.text(self.answer.apart)
-        place = self._places.get(output.asset.partition("/")[2])
+        name = AssetName.of_id(output.asset)
+        place = self._places.get(name.path)
         if place:
             metadata[PLACE] = dg.MetadataValue.text(place)
         if self.answer.way != "staged":
@@ -302,16 +304,15 @@ class GovernedStep(Course):
             metadata[OBLIGATIONS] = dg.MetadataValue.json(term_values(output.obligations))
         if self.metadata_withheld:
             metadata[METADATA_WITHHELD] = dg.MetadataValue.int(self.metadata_withheld)
-        inputs = self._inputs_by_output.get(output.asset.partition("/")[2])
+        inputs = self._inputs_by_output.get(name.path)
         not_verified = self.not_verified if inputs is None else self.not_verified.intersection(inputs)
         if not_verified:
             metadata[INPUTS_NOT_BOUND] = dg.MetadataValue.json(sorted(not_verified))
         if self.reads:
-            member = output.asset.partition("/")[0]
             metadata[INPUTS] = dg.MetadataValue.json(
                 [
                     {
-                        "asset": asset if asset in self.partner_reads else f"{member}/{asset}",
+                        "asset": asset if asset in self.partner_reads else f"{name.member}/{asset}",
                         "partition": partition,
                         "actuation": actuation,
                     }
@@ -389,7 +390,7 @@ class GovernedStep(Course):
         if self.answer.sealed:
             # Some outputs must be encrypted. A store cannot do that if the function may write the data elsewhere.
             elsewhere = self._perhaps_in_declared_place(context)
-            self.sealable = {asset for asset in self.sealable if asset.partition("/")[2] not in elsewhere}
+            self.sealable = {asset for asset in self.sealable if AssetName.of_id(asset).path not in elsewhere}
         if self.tables.is_trial:
             # In a trial, a folder of the node replaces every store. So only Comity could copy an output to partners.
             self.copied_from |= {output.asset for output in starting}
@@ -464,7 +465,7 @@ class GovernedStep(Course):
         names = {
             asset_spelled(name_in(context, key)) for key in copied_from(context.job_def, context.assets_def)
         }
-        in_files = {output.asset for output in starting if output.asset.partition("/")[2] in names}
+        in_files = {output.asset for output in starting if AssetName.of_id(output.asset).path in names}
         self.copied_from |= in_files
         self.sealable |= in_files
         return starting
@@ -567,7 +568,9 @@ class GovernedStep(Course):
 
     def _require_current_views(self, context: StepExecutionContext) -> None:
         """Raise `ReadRefused` for a view of dbt whose sources have changed, unless `unbound_reads="allow"`."""
-        for key in named_inputs(context) if self.unbound.reads != "allow" else ():
+        if self.unbound.reads == "allow":
+            return
+        for key in named_inputs(context):
             if self.verifies(name := name_in(context, key)):
                 EngineInput(self, self.tables, context, key).require_current_view(self.partitions_read(name))
 

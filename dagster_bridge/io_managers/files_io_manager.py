@@ -102,7 +102,7 @@ class GovernedFilesIOManager(GovernedIOManager):
         governed = read_governed_assets(self._home()) if not asset.partners and self.publish else None
         if governed is None:
             return
-        slot = Slot(tuple(asset.name.split("/")), partition)
+        slot = Slot.named(asset.name, partition)
         wildcard = self._store().copy_if_due(reader.client, governed.member, slot, version).given
         if wildcard is not None:
             log.warning("Comity: %s", wildcard.in_words())

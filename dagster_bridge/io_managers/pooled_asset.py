@@ -85,8 +85,8 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     """
     if isinstance(sites, str):
         raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
-    for option in sorted(options.keys() - _OPTIONS):
-        raise ConfigError(f"pooled_asset() takes no {option}. It passes on only {', '.join(_OPTIONS)}")
+    if unknown := options.keys() - _OPTIONS:
+        raise ConfigError(f"pooled_asset() takes no {min(unknown)}. It passes on only {', '.join(_OPTIONS)}")
     require_wait(wait_max_s or 0.0)
     members = sorted(set(sites))
 

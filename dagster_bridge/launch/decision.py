@@ -10,10 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from comity.node.client import ExplainAnswer, LaunchAnswer, StepAnswer, TermForm
+from comity.node.client.forms import StepOutcome
+from comity.protocol.writing.spelling import AssetSlot
 from comity.steps.course.asking import PERMITTED, UNDECIDED
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep, Slot
+    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep
 
 RunAction: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
 
@@ -58,19 +60,21 @@ class Decision:
 
     word: RunAction
     steps: tuple[StepDecision, ...] = ()
-    slots: frozenset[Slot] = frozenset()
-    waiting: frozenset[Slot] = frozenset()
+    slots: frozenset[AssetSlot] = frozenset()
+    waiting: frozenset[AssetSlot] = frozenset()
     causes: tuple[TermForm, ...] = ()
     held_already: str = ""
     facts: LaunchFacts | None = None
 
     @property
-    def outcome(self) -> str:
+    def outcome(self) -> StepOutcome:
         """The outcome in the words of a vote."""
         outcomes = {step.answer.outcome for step in self.steps if not step.foreseen}
-        if self.word == "proceed" and "restrict" in outcomes:
+        if self.word == "proceed":
+            return "restrict" if "restrict" in outcomes else "execute"
+        if self.word == "narrow":
             return "restrict"
-        return {"proceed": "execute", "narrow": "restrict", "hold": "defer", "refuse": "refuse"}[self.word]
+        return "defer" if self.word == "hold" else "refuse"
 
     def terms(self) -> list[TermForm]:
         """The causes of the run and of all units, each once. First come those that led to the decision."""
@@ -112,13 +116,14 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     if any(reply.outcome in UNDECIDED for reply in now.values()):
         return Decision("hold", steps, held_already=answer.held_already)
     everything = {slot for unit in facts.units for slot in unit.slots}
-    permitted: set[Slot] = set()
-    waiting: set[Slot] = set()
+    permitted: set[AssetSlot] = set()
+    waiting: set[AssetSlot] = set()
     for unit in facts.units:
         if unit.name in now:
             permitted |= _permitted_slots(unit, now[unit.name])
             waiting |= {
-                (_without_member(output.asset), output.partition) for output in now[unit.name].left_waiting
+                AssetSlot(output.asset, output.partition).without_member()
+                for output in now[unit.name].left_waiting
             }
         else:
             group = permitted if unit.inside <= permitted else waiting
@@ -130,28 +135,25 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     return Decision("narrow", steps, frozenset(permitted), frozenset(waiting))
 
 
-def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[Slot]:
+def _permitted_slots(unit: PlannedStep, answer: StepAnswer) -> frozenset[AssetSlot]:
     if answer.outcome == "ungoverned":
         return unit.slots
     if answer.outcome not in PERMITTED:
         return frozenset()
     listed = {
-        (_without_member(output.asset), output.partition)
+        AssetSlot(output.asset, output.partition).without_member()
         for output in answer.outputs
         if output.mode in PERMITTED
     }
     return unit.slots & listed
 
 
-def _foreseen_slots(unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
+def _foreseen_slots(
+    unit: PlannedStep, answer: ExplainAnswer | None, permitted: set[AssetSlot]
+) -> frozenset[AssetSlot]:
     """All outputs of a later unit if its inputs can be made and no refusal is foreseen; otherwise none."""
     is_refused = answer is not None and answer.outcome == "refuse"
     return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
-
-
-def _without_member(asset: str) -> str:
-    """The id of an own asset as forms spell it: without the member."""
-    return asset.partition("/")[2]
 
 
 def _each_once(terms: Iterable[TermForm]) -> list[TermForm]:

@@ -26,11 +26,12 @@ from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.step_facts import CONTINUES_TAG, continued_run
 from comity.node.client import continuation_of
 from comity.node.launching.ticket_tags import is_ticket_tag
+from comity.protocol.writing.spelling import AssetSlot
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
-    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, Slot
+    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts
 
 OWN_PREFIX: Final = "comity/"
 _SYSTEM_PREFIX: Final = ".dagster/"
@@ -48,7 +49,7 @@ class Part:
     last: str = ""
 
 
-def parts_of(facts: LaunchFacts, slots: frozenset[Slot]) -> tuple[Part, ...]:
+def parts_of(facts: LaunchFacts, slots: frozenset[AssetSlot]) -> tuple[Part, ...]:
     """Split slots into parts, each of which can be one run.
 
     Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets

@@ -124,7 +124,7 @@ def runs_named(runs: Sequence[str]) -> str:
 
 def decided_tags(decision: Decision) -> dict[str, str]:
     """Tags of a run whose decision is known."""
-    tags = {OUTCOME: decision.outcome}
+    tags: dict[str, str] = {OUTCOME: decision.outcome}
     causes = decision.terms()
     if causes and decision.outcome in ("restrict", "refuse"):
         tags[REASON_TAG] = _cut(", ".join(dict.fromkeys(term.code for term in causes)))

@@ -21,6 +21,7 @@ from comity.dagster_bridge.gate.failures import term_values
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetName, AssetSlot, parts_of
 from comity.steps.evidence.measurement import CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, is_local, node_place
@@ -47,7 +48,7 @@ _NO_DIGEST: Final = "0" * 64
 
 T = TypeVar("T")
 
-_Published: TypeAlias = Mapping[tuple[str, str], tuple[Exchange, str]]
+_Published: TypeAlias = Mapping[AssetSlot, tuple[Exchange, str]]
 """By asset and partition, the location of a copy and its name there."""
 
 log = logging.getLogger("comity.dagster_bridge")
@@ -182,12 +183,12 @@ def _published(shared: SharedLocations, home: NodePlace | None = None) -> _Publi
 
     If a store cannot be listed, its last listing in `home` is used. Without that listing, `FileError` is raised.
     """
-    copies: dict[tuple[str, str], tuple[Exchange, str]] = {}
+    copies: dict[AssetSlot, tuple[Exchange, str]] = {}
     for member, exchange in shared.locations.items():
         for name in _names_in(exchange, home):
             slot = slot_of_file(PurePosixPath(name), FORMATS)
             if slot is not None and len(slot[0]) > 1 and member in (EVERYBODY, slot[0][0]):
-                copies["/".join(slot[0]), slot[1]] = exchange, name
+                copies[AssetSlot("/".join(slot[0]), slot[1])] = exchange, name
     return copies
 
 
@@ -218,12 +219,14 @@ def _submit_new_sidecars(
     """
     member = _own_member(home)
     held = {(row.asset, row.partition) for row in known}
-    unknown = [slot for slot in published if slot not in held and slot[0].partition("/")[0] != member]
+    unknown = [
+        slot for slot in published if slot not in held and AssetName.of_id(slot.asset).member != member
+    ]
     if len(unknown) > SHOWN_MAX:
         log.warning("%d published partitions are new; %d of them are looked at now", len(unknown), SHOWN_MAX)
     for asset, partition in unknown[:SHOWN_MAX]:
         try:
-            exchange, name = published[asset, partition]
+            exchange, name = published[AssetSlot(asset, partition)]
             sidecar = exchange.sidecar(name)
             if sidecar is not None:
                 encoded = base64.b64encode(sidecar).decode("ascii")
@@ -285,10 +288,10 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
     newest = max(
         (row for row in rows if row.partition in among), key=lambda row: (row.made_at, row.generation)
     )
-    governance = newest.governance
+    governance, writer = newest.governance, AssetName.of_id(asset).member
     metadata: dict[str, Any] = {
         ASSET_KEY: asset,
-        "comity/member": asset.partition("/")[0],
+        "comity/member": writer,
         "comity/actuation": newest.actuation,
         "comity/digest": newest.digest,
         "comity/generation": newest.generation,
@@ -308,8 +311,8 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         columns = [dg.TableColumn(name=name, type="unknown") for name in newest.columns]
         metadata[COLUMN_SCHEMA] = dg.TableSchema(columns=columns)
     return dg.AssetSpec(
-        key=dg.AssetKey(asset.split("/")),
-        description=f"Published by {asset.partition('/')[0]}; admitted by this organization's node.",
+        key=dg.AssetKey(parts_of(asset)),
+        description=f"Published by {writer}; admitted by this organization's node.",
         metadata=metadata,
         group_name=group_name,
         partitions_def=dg.StaticPartitionsDefinition(partitions) if partitions else None,

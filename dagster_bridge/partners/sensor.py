@@ -15,6 +15,7 @@ import msgspec
 from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.node_access.node_place import is_local
 from comity.steps.storage.exchange.settings import Locations, shared_locations
 from comity.steps.storage.port import FileError
@@ -77,7 +78,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     watched = tuple(dict.fromkeys(watch))
     if not watched:
         raise ConfigError(f"the sensor {name} watches nothing: watch=['partner.example/asset']")
-    wrong = next((asset for asset in watched if not asset.partition("/")[2]), None)
+    wrong = next((asset for asset in watched if not AssetName.of_id(asset).path), None)
     if wrong is not None:
         raise ConfigError(f"the sensor {name} watches {wrong!r}: a partner's asset is MEMBER/PATH")
 

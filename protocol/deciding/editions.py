@@ -155,7 +155,7 @@ def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield Excess("classes", len(body.classes), bounds.classes)
             parents = len(body.classes) * second
             sources = sum(group.source is not None for group in body.classes)
-            yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
+            yield Excess("source", sources, CLASSES_MAX if edition >= Edition.FOURTH else 0)
             has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
             yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
             yield Excess("closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH)
@@ -194,7 +194,7 @@ def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
     for names in (*tables, *(purpose.columns for purpose in body.purposes)):
         yield from _column_sizes(names, BOUNDS[edition])
     named = max((len(rule.column_classes) for rule in body.assets), default=0)
-    yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
+    yield Excess("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
     yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
     yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
     yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)

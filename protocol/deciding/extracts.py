@@ -14,6 +14,7 @@ import msgspec
 
 from comity.protocol.writing.encoding import Form
 from comity.protocol.writing.identifiers import Salt, sha256
+from comity.protocol.writing.spelling import AssetName
 
 EXTRACTS: Final = "_extracts"
 ORCHESTRATOR: Final = "comity-mcp"
@@ -31,8 +32,10 @@ def extract_of(member: str, source: str) -> str:
 
 def source_of(asset: str) -> str:
     """The id of the asset that an extract is of, or the pattern of these assets. Empty for any other id or pattern."""
-    first, _, source = asset.partition("/")[2].partition("/")
-    return "" if first != EXTRACTS else "*/**" if source == "**" else source
+    first, *source = AssetName.of_id(asset).parts
+    if first != EXTRACTS:
+        return ""
+    return "*/**" if source == ["**"] else "/".join(source)
 
 
 class Statement(Form, frozen=True):

@@ -212,13 +212,12 @@ def in_words(code: str, parameters: Parameters) -> str:
         return ""
     named = ", ".join(columns_of(parameters)) or f"the columns of the class {parameters['class']}"
     days = period_of(code, parameters)
-    period = (
-        "" if days is None else f"; a withdrawal reaches this version within {days} day{'s' * (days != 1)}"
-    )
+    unit = "day" if days == 1 else "days"
+    period = "" if days is None else f"; a withdrawal reaches this version within {days} {unit}"
+    key = ", under the shared key" if amount == SHARED else ""
     return {
         FIXED: f"replace {named} by {amount}" if how else f"empty {named}",
-        PSEUDONYM: f"replace {named} by a pseudonym for this purpose"
-        + (", under the shared key" * (amount == SHARED)),
+        PSEUDONYM: f"replace {named} by a pseudonym for this purpose{key}",
         COARSER: {
             "to": f"replace {named} by the {amount}",
             "first": f"cut {named} after character {amount}",

@@ -126,7 +126,8 @@ def entry_of(origin: bytes, state: GovernanceState, asset: str, purpose: str) ->
 def stand_in(coalition: bytes, name: str) -> str:
     """The one owner that stands above for the owners in a recognised coalition, such as `north.9c41….invalid`."""
     label = "-".join(re.findall("[a-z0-9]+", name.encode().lower().decode()))[:32].rstrip("-")
-    return f"{label}{'.' * bool(label)}{coalition.hex()[:16]}.invalid"
+    domain = f"{coalition.hex()[:16]}.invalid"
+    return f"{label}.{domain}" if label else domain
 
 
 def stands_for(owner: str, coalition: bytes | None = None) -> bool:

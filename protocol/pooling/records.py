@@ -24,6 +24,7 @@ from comity.protocol.writing.identifiers import (
     Timestamp,
     sha256,
 )
+from comity.protocol.writing.spelling import AssetName
 
 ORCHESTRATOR: Final = "comity-pool"
 ANSWERS: Final = "_answers"
@@ -98,7 +99,7 @@ def is_of_another(asset: str, coalition: bytes) -> bool:
 
 
 def is_for_questions(pattern: str) -> bool:
-    return pattern.split("/")[1:2] in ([ANSWERS], [POOLED])
+    return AssetName.of_id(pattern).parts[0] in (ANSWERS, POOLED)
 
 
 def offer_named(revision: str) -> bytes | None:

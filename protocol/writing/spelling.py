@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Collection, Container
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -89,6 +89,17 @@ class AssetName(msgspec.Struct, frozen=True):
         return assets_as_written(self.without(own))
 
 
+class AssetSlot(NamedTuple):
+    """An asset and one of its partitions, as a form or a record names them. An empty partition is the whole asset."""
+
+    asset: str
+    partition: str
+
+    def without_member(self) -> AssetSlot:
+        """The slot as its writer names it. `asset` must be an id."""
+        return AssetSlot(AssetName.of_id(self.asset).path, self.partition)
+
+
 def has_member(text: str, domains: Container[str] | None = None) -> bool:
     """Whether a name begins with a member: one of `domains`, or any part with a dot if the domains are not known."""
     first, slash, _ = text.partition("/")
@@ -105,7 +116,7 @@ def asset_spelled(name: str) -> str:
 
     A name that is already spelled this way does not change.
     """
-    return "/".join(_part_spelled(part) for part in name.split("/"))
+    return "/".join(_part_spelled(part) for part in parts_of(name))
 
 
 def pattern_spelled(pattern: str) -> str:
@@ -113,7 +124,7 @@ def pattern_spelled(pattern: str) -> str:
 
     A star within a part, as in `monthly*`, stays as it is. So the result is not a valid pattern, and is refused.
     """
-    return "/".join(part if "*" in part else _part_spelled(part) for part in pattern.split("/"))
+    return "/".join(part if "*" in part else _part_spelled(part) for part in parts_of(pattern))
 
 
 def whole_pattern(

@@ -280,9 +280,10 @@ def with_value(document: TomlDocument, key: str | Key, value: str) -> str:
     for token in _TOKEN.finditer(rest + "\n"):
         depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
         if token[0][0] in "#\n" and not depth:
-            rest = " " * (token[0] != "\n") + rest[token.start() :]
+            rest = ("" if token[0] == "\n" else " ") + rest[token.start() :]
             break
-        above += [token[0]] if token[0][0] == "#" else []
+        if token[0][0] == "#":
+            above.append(token[0])
     return "\n".join([*above, f"{key} = {value}{rest}"])
 
 

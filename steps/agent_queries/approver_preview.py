@@ -182,9 +182,11 @@ class _Look:
         part.counts = {"added": added, "removed": removed}
         part.columns = self._names[:COLUMNS_SHOWN]
         part.rows = new.cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
-        part.notes += ["Rows are compared in the columns that both versions have."] * any(changed.values())
+        if any(changed.values()):
+            part.notes.append("Rows are compared in the columns that both versions have.")
         part.notes.append(f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.")
-        part.notes += ["Examples of added rows:"] * bool(added)
+        if added:
+            part.notes.append("Examples of added rows:")
 
     def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""

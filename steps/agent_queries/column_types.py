@@ -261,8 +261,9 @@ def result_in(result: ParquetTable) -> Any:
         return array.cast(pa.int64()) if mark in WHOLE else array
 
     names = list(marks)
-    for table in result.rows_of(names) if names else ():
-        _map_columns(table, names, look)
+    if names:
+        for table in result.rows_of(names):
+            _map_columns(table, names, look)
     return _mapped_reader(
         result, lambda table: with_marks(_map_columns(table, names, typed).replace_schema_metadata(), marks)
     )

@@ -208,8 +208,9 @@ class Result:
         terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
         for term in permitted.obligations:
             is_met = term.code in LISTS and _list_of(term, values) in met
-            for change in changes_in([term], self.sources) if term.code in LISTS else ():
-                self._require_read(change, _texts(result, change), of_agents=is_met)
+            if term.code in LISTS:
+                for change in changes_in([term], self.sources):
+                    self._require_read(change, _texts(result, change), of_agents=is_met)
             if is_met:
                 # Rows without a value are still left out.
                 lists[""] = ListedValues(b"", b"")
@@ -235,9 +236,10 @@ class Result:
         """
         tables = [table for table in self.tables if of_agents or not table.by_agent]
         for source in self._sources_of(change.column):
-            for batch in (rows for table in tables for rows in table.batches(source)) if texts else ():
-                with suppress(UnwritableError):
-                    texts -= texts_in(batch.column(0), change)
+            if texts:
+                for batch in (rows for table in tables for rows in table.batches(source)):
+                    with suppress(UnwritableError):
+                        texts -= texts_in(batch.column(0), change)
         if texts:
             why = "it has values that the statement has made: select the column as it is, from a table of a pipeline"
             raise chosen_by_agent(change, why)

@@ -24,7 +24,7 @@ from comity.protocol.deciding.value_obligations import (
 )
 from comity.protocol.errors import ComityError
 from comity.protocol.exchange.sealing import Heading
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import ExtractTable, Result, extract_table, still_to_meet
 from comity.steps.agent_queries.sources import Source, WantedPartition
@@ -111,7 +111,7 @@ def fill(
     for table in tables:
         permitted = outputs[table.asset].permitted
         name = assets_as_written(table.path if table.is_own else table.asset)
-        member = permitted.asset.partition("/")[0]
+        member = AssetName.of_id(permitted.asset).member
         step = Replaced(PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True)
         extract.served[table.asset] = extract_table(extract.files[table.asset], permitted, step)
     for asset, files in extract.files.items():
@@ -228,7 +228,7 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted, re
     (output,) = permit.answer.outputs
     # The extract has the data already, so this step needs no key of an input.
     course, store = Course(client, permit.form, replace(permit.answer, sealed_inputs=[])), Files(results)
-    slot = Slot(tuple(assets_as_written(output.asset).split("/")[1:]))
+    slot = Slot(AssetName.of_id(output.asset).written_parts)
     course.sealable.add(output.asset)
     course.start([output], has_read=True)
     return ResultWork(course, store, slot, result)

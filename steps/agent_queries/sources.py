@@ -19,7 +19,7 @@ from comity.node.client.runner_pipe import Opened, RunnerSettings
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written, parts_of
 from comity.steps.course.reading import KeyOf
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDB
@@ -81,7 +81,7 @@ class WantedPartition:
 
     @property
     def path(self) -> tuple[str, ...]:
-        return tuple(assets_as_written(self.table.path).split("/"))
+        return parts_of(assets_as_written(self.table.path))
 
     def admits(self, content: MeasuredVersion | TableDigest | VersionFile) -> bool:
         return self.check(content.digest, content.size).admitted
@@ -112,7 +112,7 @@ def sources_at(paths: Sequence[str]) -> list[Source]:
 
 def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | bytes | None:
     """The open file of an own version that is in place or kept, or its plaintext. It has the recorded digest."""
-    path = assets_as_written(job.asset).split("/")[1:]
+    path = AssetName.of_id(job.asset).written_parts
     for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
         for place in _Folder(root).places(job.asset, path, job.partition):
             for candidate in (results_folder(place) / version.digest, place, *kept_versions(place)):
@@ -162,7 +162,7 @@ class _Folder:
 
     def places(self, asset: str, path: Sequence[str], partition: str, way: str = "") -> Iterator[Path]:
         """The usual places of a version, and then the files whose records name it."""
-        own, writer = AssetFolder(self._root, shared=False), asset.partition("/")[0]
+        own, writer = AssetFolder(self._root, shared=False), AssetName.of_id(asset).member
         for form in FORMATS.values():
             with contextlib.suppress(ConfigError):
                 if is_kept_apart(way):

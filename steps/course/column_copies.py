@@ -28,7 +28,7 @@ from comity.node.client.column_forms import (
     ComparedColumns,
 )
 from comity.protocol.deciding.column_classes import column_key, keys_of
-from comity.protocol.writing.spelling import asset_spelled, column_spelled
+from comity.protocol.writing.spelling import AssetName, asset_spelled, column_spelled
 from comity.steps.course.errors import StepRefused, unanswered
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.permits.column_names import allowed_names, any_case, named, replaced_names
@@ -228,7 +228,7 @@ def _classes_of(asset: str, name: str, classes: Iterable[ComparedClass]) -> list
     column_classes: list[ComparedClass] = []
     for compared in classes:
         for input_id, keys in compared.read.items():
-            is_this_input = input_id == ANY_INPUT or asset in (input_id, input_id.partition("/")[2])
+            is_this_input = input_id == ANY_INPUT or asset in (input_id, AssetName.of_id(input_id).path)
             if is_this_input and not _matching_keys(name).isdisjoint(keys):
                 column_classes.append(compared)
     return column_classes

@@ -23,7 +23,7 @@ from comity.node.client import (
 from comity.node.client.column_forms import SUPERSEDED, ColumnCopy
 from comity.node.client.forms import FailureForm
 from comity.protocol.exchange.sealing import Heading
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.writing.spelling import AssetName, AssetSlot, asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, decided_anew, say_refused
 from comity.steps.course.column_copies import Comparison, require_unmixed
@@ -32,7 +32,7 @@ from comity.steps.course.exports import StepExports, note_table
 from comity.steps.course.keys import Keyring
 from comity.steps.course.reading import opened, verified
 from comity.steps.course.second_intent import asked_again, second_form
-from comity.steps.course.starts import BegunOutput, begin_work, renewed
+from comity.steps.course.starts import BegunOutput, begin_work, renewed, slot_of
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
@@ -69,7 +69,7 @@ class Course:
     form: StepForm
     answer: StepAnswer
     code: CodeMeasurement | None = None
-    reads: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
+    reads: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
     partner_reads: set[str] = field(default_factory=set[str])
     copied_from: set[str] = field(default_factory=set[str])
     """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
@@ -81,7 +81,7 @@ class Course:
     """The outputs that the step has given to `compare` before it hands them over."""
     has_appended: bool = False
     """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
-    done: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    done: set[AssetSlot] = field(default_factory=set[AssetSlot])
     """The outputs that are recorded, by whole id and partition."""
     project: Path | None = None
     """The folder of the step's code, if `code` does not give it."""
@@ -93,11 +93,11 @@ class Course:
     _told_unshared: set[str] = field(default_factory=set[str])
     _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The inputs whose keys were asked for, each with the intent."""
-    _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
+    _begun: dict[AssetSlot, BegunOutput] = field(default_factory=dict[AssetSlot, BegunOutput])
     _begun_at: float | None = None
     """When the work began, by the monotonic clock."""
     _loaded: LoadedFiles | None = None
-    _output_index: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
+    _output_index: tuple[StepAnswer | None, dict[AssetSlot, PermittedOutput]] = (None, {})
     """An answer, and its outputs by asset and partition."""
 
     # The decision
@@ -116,12 +116,10 @@ class Course:
         answer, outputs = self._output_index
         if answer is not self.answer:
             # A step can have many partitions, so the outputs are indexed once for each answer.
-            outputs = {
-                (output.asset.partition("/")[2], output.partition): output for output in self.answer.outputs
-            }
-            outputs |= {(output.asset, output.partition): output for output in self.answer.outputs}
+            outputs = {slot_of(output).without_member(): output for output in self.answer.outputs}
+            outputs |= {slot_of(output): output for output in self.answer.outputs}
             self._output_index = self.answer, outputs
-        output = outputs.get((asset_spelled(asset), partition))
+        output = outputs.get(AssetSlot(asset_spelled(asset), partition))
         return self.exports.adapted(output) if output is not None else None
 
     @property
@@ -177,9 +175,11 @@ class Course:
         asset, governed = asset_spelled(asset), self.answer.governed_inputs
         if governed is None or asset in governed:
             return True
-        input_names = {input_form.asset for input_form in self.form.inputs}
-        stated = set(map(asset_spelled, input_names))
-        return any(name.partition("/")[2] == asset for name in governed if name not in stated)
+        stated = self._stated_inputs()
+        return asset in {AssetName.of_id(name).path for name in governed if name not in stated}
+
+    def _stated_inputs(self) -> set[str]:
+        return set(map(asset_spelled, {input_form.asset for input_form in self.form.inputs}))
 
     def read(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
@@ -196,7 +196,7 @@ class Course:
                 self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
             version = opened(version, self.keyring.keys.get)
         version = opened(version, self.key_of if self.has_permit else None)
-        self.reads[asset.name, partition] = version.actuation
+        self.reads[AssetSlot(asset.name, partition)] = version.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
         return version
@@ -265,7 +265,7 @@ class Course:
 
     def seals(self, asset: str) -> bool:
         """Whether an own output has to be written sealed."""
-        return any(asset_id.partition("/")[2] == asset_spelled(asset) for asset_id in self.answer.sealed)
+        return asset_spelled(asset) in (AssetName.of_id(name).path for name in self.answer.sealed)
 
     def key_of(self, heading: Heading) -> bytes | None:
         """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
@@ -285,9 +285,8 @@ class Course:
     def _fetch_keys(self, *also: str) -> None:
         """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
         sealed = self.answer.sealed_inputs
-        inputs = self.form.inputs if sealed else ()
-        stated = {asset_spelled(input_form.asset) for input_form in inputs}
-        stated_sealed = (name for name in sealed if name in stated or name.partition("/")[2] in stated)
+        stated = self._stated_inputs() if sealed else set[str]()
+        stated_sealed = (name for name in sealed if name in stated or AssetName.of_id(name).path in stated)
         unasked = {(self.answer.intent, name) for name in (*stated_sealed, *also)} - self._keys_asked
         if unasked:
             self.keyring.fetch(sorted(name for _, name in unasked), under=self.answer)
@@ -335,7 +334,7 @@ class Course:
 
     def begun(self, output: PermittedOutput) -> BegunOutput:
         """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
-        begun = self._begun.get((output.asset, output.partition))
+        begun = self._begun.get(slot_of(output))
         if begun is None:
             what = f"the work on {output.asset} {output.partition}".rstrip()
             cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
@@ -417,9 +416,7 @@ class Course:
             copied_from=self.copied_from,
             sealing=(self.sealable, self.keyring),
         )
-        others = (
-            output for output in self.answer.outputs if (output.asset, output.partition) not in unrecorded
-        )
+        others = (output for output in self.answer.outputs if slot_of(output) not in unrecorded)
         self.answer = replace(answer, outputs=[*others, *answer.outputs])
         self._begun |= begun
 
@@ -479,7 +476,7 @@ class Course:
 
     def recorded(self, version: NewVersion) -> None:
         """Called when a version is recorded and in its place."""
-        self.done.add((version.permitted.asset, version.slot.partition))
+        self.done.add(AssetSlot(version.permitted.asset, version.slot.partition))
         if version.not_shared and version.slot.name not in self._told_unshared:
             from comity.steps.storage.exchange.partner_copies import CopyOutcome, tell_not_copied
 

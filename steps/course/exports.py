@@ -20,7 +20,7 @@ from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError
 from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import asset_spelled, pattern_spelled
+from comity.protocol.writing.spelling import AssetName, asset_spelled, parts_of, pattern_spelled
 from comity.steps.engines.exports import NoteColumns
 from comity.steps.engines.table import Query
 from comity.steps.node_access.node_place import project_policies
@@ -70,10 +70,11 @@ class StepExports:
     @cached_property
     def _policies(self) -> list[dict[str, Any]]:
         policies: list[dict[str, Any]] = []
-        for texts in project_policies(self._project) if self._project is not None else ():
-            # The node has said what is wrong with such a file.
-            with contextlib.suppress(KeyError, ValueError, RecursionError):
-                policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
+        if self._project is not None:
+            for texts in project_policies(self._project):
+                # The node has said what is wrong with such a file.
+                with contextlib.suppress(KeyError, ValueError, RecursionError):
+                    policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
         return policies
 
     def _lines_of(self, asset: str) -> _LocalLines:
@@ -162,7 +163,7 @@ class StepExports:
             why = f"it reads {', '.join(others[:NAMED_MAX])}"
         elif not self._form.inputs:
             why = "it has no input"
-        table = f"{name.rpartition('/')[2]}_table"
+        table = f"{parts_of(name)[-1]}_table"
         text = (
             f"{name} leaves the organization, and {what}, so Comity cannot see what it sends. Such a step may read only"
             f" closed exports, but {why}. Use two assets. The first, such as {table}, returns the table, and its entry"
@@ -179,11 +180,11 @@ class StepExports:
 
     def _other_inputs(self, answer: StepAnswer) -> list[str]:
         """The inputs that are no closed exports. A form names an own asset without its member."""
-        member = answer.outputs[0].asset.partition("/")[0]
+        member = AssetName.of_id(answer.outputs[0].asset).member
         names = {entry.asset for entry in self._form.inputs}
         closed = {
             *answer.closed_inputs,
-            *(asset.removeprefix(f"{member}/") for asset in answer.closed_inputs),
+            *(AssetName.of_id(asset).without(member) for asset in answer.closed_inputs),
         }
         return sorted(name for name in names if asset_spelled(name) not in closed)
 
@@ -248,7 +249,7 @@ def _names_in(table: object) -> list[str]:
 def in_audit_mode(answer: StepAnswer, name: str) -> PermittedOutput | None:
     """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
     for asset in answer.exports:
-        if asset.partition("/")[2] == asset_spelled(name):
+        if AssetName.of_id(asset).path == asset_spelled(name):
             return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
     return None
 
@@ -276,7 +277,7 @@ def observe(
 
 def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
     """Tell the node the columns of an export, with their declared sources. No failure here stops a step."""
-    name = returned.asset.partition("/")[2]
+    name = AssetName.of_id(returned.asset).path
     outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
     output = next(outputs, None)
     if output is None:

@@ -28,6 +28,7 @@ from comity.node.client.share_forms import (
 )
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.course.errors import ReadRefused, unanswered
 from comity.steps.course.keys import PAUSE_S, RENEWALS_MAX
 from comity.steps.storage.disk.large_files import ReadFile, under_salt
@@ -86,7 +87,7 @@ class SharedInput:
 
     @property
     def _writer(self) -> str:
-        return self.name.partition("/")[0]
+        return AssetName.of_id(self.name).member
 
     @cached_property
     def _files(self) -> dict[str, PartnerFile]:

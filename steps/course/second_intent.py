@@ -9,10 +9,11 @@ from typing import Final
 from comity.node.client import InputForm, NodeError, PermittedOutput, StepAnswer, StepForm
 from comity.node.client.column_forms import ColumnCopy
 from comity.protocol.deciding.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.writing.spelling import AssetSlot, asset_spelled
 from comity.steps.course import asking
 from comity.steps.course.column_copies import copy_causes
 from comity.steps.course.errors import WriteRefused
+from comity.steps.course.starts import slot_of
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.samples_and_previews import kept_in
 
@@ -25,8 +26,8 @@ _ADVICE: Final = (
 def second_form(
     form: StepForm,
     answer: StepAnswer,
-    unrecorded: Collection[tuple[str, str]],
-    recorded: Collection[tuple[str, str]],
+    unrecorded: Collection[AssetSlot],
+    recorded: Collection[AssetSlot],
     copies: list[ColumnCopy],
 ) -> StepForm:
     """The second intent's request: it names the copies, and only the outputs that have no record yet.
@@ -34,12 +35,10 @@ def second_form(
     If such an output reads an output that the step has recorded already, that version becomes an input. Both
     collections hold whole ids with partitions.
     """
-    slots = {
-        (name, partition) for asset, partition in unrecorded for name in (asset, asset.partition("/")[2])
-    }
+    slots = {*unrecorded, *(slot.without_member() for slot in unrecorded)}
     outputs = [output for output in form.outputs if (asset_spelled(output.asset), output.partition) in slots]
     parents = {asset_spelled(name) for output in outputs for name in output.reads or ()}
-    recorded_slots = ((asset.partition("/")[2], partition) for asset, partition in sorted(recorded))
+    recorded_slots = (slot.without_member() for slot in sorted(recorded))
     inputs = [InputForm(name, partition) for name, partition in recorded_slots if name in parents]
     if inputs:
         # An output without `reads` reads all inputs, and must not get the added inputs too.
@@ -55,7 +54,7 @@ def asked_again(
     client: PatientClient,
     form: StepForm,
     first: StepAnswer,
-    unrecorded: Mapping[tuple[str, str], PermittedOutput],
+    unrecorded: Mapping[AssetSlot, PermittedOutput],
     wait_max_s: float,
 ) -> StepAnswer:
     """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
@@ -82,7 +81,7 @@ def asked_again(
         error = asking.not_permitted(step, answer, client.clock() - asked_at, _ADVICE)
         error.causes += causes
         raise error
-    permitted = {(output.asset, output.partition): output for output in answer.outputs}
+    permitted = {slot_of(output): output for output in answer.outputs}
     exclusions = [cause for output in answer.left_out for cause in output.causes]
     if exclusions:
         text = f"step {step} is refused: {asking.listed(exclusions)}"

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import cast
 
 from comity.node.client import NodeError, PermittedOutput
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.writing.spelling import AssetName, asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, unanswered
@@ -148,7 +148,7 @@ class StagedOutput(Output):
 
     def _after_promotion(self, version: NewVersion) -> None:
         self.course.recorded(version)
-        member = version.permitted.asset.partition("/")[0]
+        member = AssetName.of_id(version.permitted.asset).member
         copies = self._store.copies(member, version.slot) if self._folder == IN_PLACE else None
         if copies is not None:
             from comity.protocol.exchange.sidecar import with_salt

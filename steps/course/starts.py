@@ -30,6 +30,7 @@ from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
 from comity.protocol.deciding.replaced_values import KEYS_DIFFER
 from comity.protocol.deciding.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
 from comity.protocol.limits import COLUMNS_MAX
+from comity.protocol.writing.spelling import AssetSlot
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
 from comity.steps.course.errors import DENIED, StepError, StepRefused, unanswered
 from comity.steps.course.keys import Keyring
@@ -55,8 +56,8 @@ def begin_work(
     goes_on: bool = False,
     copied_from: Collection[str] = (),
     sealing: tuple[Collection[str], Keyring] | None = None,
-) -> tuple[StepAnswer, dict[tuple[str, str], BegunOutput]]:
-    """Have the node record the start of outputs. Returns the newest answer, and the outputs by asset and partition.
+) -> tuple[StepAnswer, dict[AssetSlot, BegunOutput]]:
+    """Have the node record the start of outputs. Returns the newest answer, and the outputs by slot.
 
     If the permit has lapsed, the step asks again, but not twice in a row. The new permit must allow the outputs
     unchanged, in the same folder. Starts from before the lapse still count, unless the intent is new.
@@ -70,7 +71,7 @@ def begin_work(
     Raises:
         StepError: the work may not begin, or the node gives no answer.
     """
-    begun: dict[tuple[str, str], BegunOutput] = {}
+    begun: dict[AssetSlot, BegunOutput] = {}
     values: PermitValues | None = None
     intent_of_values = ""
     ordered = _grouped_by_asset(outputs)
@@ -104,14 +105,16 @@ def begin_work(
         for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
             sealed = keyring.unwrap(started.key) if keyring and started.key else {}
             permitted = replace(output, values=values)
-            begun[output.asset, output.partition] = BegunOutput(
-                client, answer, permitted, started, sealed=sealed
-            )
+            begun[slot_of(output)] = BegunOutput(client, answer, permitted, started, sealed=sealed)
             position += 1
         is_just_renewed = False
     if values is not None:
         answer = replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
     return answer, begun
+
+
+def slot_of(output: PermittedOutput) -> AssetSlot:
+    return AssetSlot(output.asset, output.partition)
 
 
 def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:

@@ -74,8 +74,8 @@ class HeldModels:
                 files.update(lists[1], () if files else lists[0])
                 if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
                     self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
-            for path in {path for package, path in macros if package == current.name} - files:
-                raise ConfigError(f"{path} was added")
+            if added := {path for package, path in macros if package == current.name} - files:
+                raise ConfigError(f"{min(added)} was added")
             for path in {file.rpartition("#")[0] or file for file in files}:
                 if is_touched(str(current.places.get(path, current.root / path)), self._began_ns):
                     raise ConfigError(f"{path} was written while dbt read it")

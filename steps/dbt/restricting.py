@@ -132,7 +132,9 @@ def _unsupported(model: Model, what: str) -> UnwritableError:
 
 def _value_codes(permitted: PermittedOutput) -> str:
     codes = sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS))
-    return ", ".join(codes + ["min_group_rows with `distinct`"] * counts_persons(permitted))
+    if counts_persons(permitted):
+        codes.append("min_group_rows with `distinct`")
+    return ", ".join(codes)
 
 
 def require_anew(model: Model, permitted: PermittedOutput) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import with_article
+from comity.protocol.writing.spelling import parts_of, with_article
 from comity.steps.engines import adapters
 from comity.steps.engines.port import Engine, EngineFailedError, EngineUnavailableError, Kind
 from comity.steps.engines.table import ASSET_NAME, Name, Table
@@ -143,7 +143,7 @@ def opened(table: Table, asset: str) -> Generator[Target]:
         ConfigError: the table's connection leads to no engine.
         EngineFailedError: the engine cannot be reached.
     """
-    with connected(table.connection, str(table).replace(ASSET_NAME, asset.rpartition("/")[2])) as engine:
+    with connected(table.connection, str(table).replace(ASSET_NAME, parts_of(asset)[-1])) as engine:
         yield Target(engine, table.parts(engine.unquoted, asset), table)
 
 

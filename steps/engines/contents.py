@@ -63,10 +63,11 @@ class EngineRows(Result):
         return (contacts_in(self.engine, self.source, names, harmless_in(permitted)) or {}) if names else {}
 
     def require_without(self, names: Sequence[str]) -> None:
-        for name in self.filled(sorted(names)):
-            why = f"{self.what} has values in the column {name!r}, which the permit withholds"
-            raise unwritable("staged_column_not_permitted", why, column=name)
-        for name in sorted(self.engine.without_labels(self.source).keys() & names) if names else ():
+        if filled := self.filled(sorted(names)):
+            why = f"{self.what} has values in the column {filled[0]!r}, which the permit withholds"
+            raise unwritable("staged_column_not_permitted", why, column=filled[0])
+        if names and (labelled := self.engine.without_labels(self.source).keys() & names):
+            name = min(labelled)
             why = f"the permit withholds the column {name!r}, and its type in the table lists values"
             raise unwritable("staged_column_not_permitted", f"{why}: change the type to text", column=name)
 

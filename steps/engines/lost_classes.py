@@ -57,11 +57,11 @@ def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> P
     names = [name for name, _ in lineage.columns]
     real = allowed_names(names, permitted, engine.folded).keys() - replaced_names(names, permitted)
     for name, sources in (column for column in lineage.columns if column[0] in real):
-        for change in (change for change in changes if any_case(change.column) in map(any_case, sources)):
-            cure = "Drop that column, name it in the rule, or declare the asset's columns"
-            raise unfit(
-                change, f"the column {name!r} is made from it, and would keep the real values. {cure}"
-            )
+        for change in changes:
+            if any_case(change.column) in map(any_case, sources):
+                why = f"the column {name!r} is made from it, and would keep the real values"
+                cure = "Drop that column, name it in the rule, or declare the asset's columns"
+                raise unfit(change, f"{why}. {cure}")
     return permitted
 
 

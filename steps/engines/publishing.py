@@ -242,7 +242,8 @@ def _partitions_condition(
         return ""
     names = list(engine.columns(staged))
     kept = set(allowed_names(names, permitted, engine.folded)) - replaced_names(names, permitted)
-    for name in (name for name in names if any_case(name) in named and name not in kept):
+    if lost := [name for name in names if any_case(name) in named and name not in kept]:
+        name = lost[0]
         why = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
         raise unwritable(NOT_ENFORCEABLE, why)
     if outside := engine.count(target.outside(parts.values(), staged)):

@@ -216,8 +216,8 @@ def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManag
 
 def _load_id(engine: Engine, rows: str, which: str) -> str:
     """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
-    for name in named(engine.columns(rows), "_dlt_load_id") if engine.can_restrict else ():
-        text = f"coalesce({engine.cast(engine.quote(name), 'text')}, '')"
+    if engine.can_restrict and (names := named(engine.columns(rows), "_dlt_load_id")):
+        text = f"coalesce({engine.cast(engine.quote(names[0]), 'text')}, '')"
         return str(engine.run(f"select {which}({text}) from {rows} comity_rows")[0][0] or "")
     return ""
 

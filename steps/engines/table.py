@@ -8,7 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import with_article
+from comity.protocol.writing.spelling import parts_of, with_article
 
 Name: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
@@ -75,7 +75,7 @@ class Table:
             unquoted: gives the name that the engine means by a word without quotes.
             asset: the name of the asset.
         """
-        last = asset.rpartition("/")[2]
+        last = parts_of(asset)[-1]
         if not isinstance(self.name, str):
             parts = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
             return tuple(part.replace(ASSET_NAME, last) if isinstance(part, str) else "" for part in parts)

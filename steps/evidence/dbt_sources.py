@@ -179,13 +179,17 @@ class DbtSources:
         entries: list[tuple[str, str, Any]] = []
         for section in ("models", "seeds", "snapshots", "functions"):
             for entry in map(_code_of, document.get(section) or ()):
-                entries += [(str(entry["name"]), str(entry["name"]), entry)] * (len(entry) > 1)
+                name = str(entry["name"])
+                if len(entry) > 1:
+                    entries.append((name, name, entry))
                 if "relation" in entry:
                     self._parts[entry["name"]].entry = path
         for source in document.get("sources") or ():
             common = _code_of({**source, "tables": None})
-            for table in map(_code_of, source.get("tables") or ()):
-                entries.append((f"/{table['name']}", f"{source['name']}.{table['name']}", [common, table]))
+            entries += [
+                (f"/{table['name']}", f"{source['name']}.{table['name']}", [common, table])
+                for table in map(_code_of, source.get("tables") or ())
+            ]
         for name, place, entry in entries:
             (self._shared if "{" in name else self._parts[name]).add_entry(f"{path}#{place}", entry)
 

@@ -16,6 +16,7 @@ from typing import Final
 from comity.node.client import SourcesForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.writing.spelling import parts_of
 from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
 from comity.steps.evidence.python_text import Text, strings_in, text_of
@@ -144,7 +145,7 @@ def _models_named(
     models: Sequence[tuple[str, CheckoutSource]], pattern: str, hinted: set[str]
 ) -> list[CheckoutSource]:
     """The models with a name, or in the files that are given. A translator may give a model any other name."""
-    last = pattern.rpartition("/")[2]
+    last = parts_of(pattern)[-1]
     names = {last, re.sub(r"_v\d+$", "", last)}
     return [
         model if "*" in pattern else replace(model, assets=(pattern,))
@@ -158,7 +159,7 @@ def _models_named(
 
 def _makers_of(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:
     """The code that declares a name; if none does, the code that may compute it."""
-    parts = [part for part in pattern.split("/") if "*" not in part]
+    parts = [part for part in parts_of(pattern) if "*" not in part]
     declaring = [maker for maker in candidates if any(_can_end(pattern, name) for name in maker.names)]
     sure = [maker for maker in declaring if all(map(maker.mentions, parts[: pattern.count("/")]))]
     if sure and "*" not in pattern:
@@ -171,7 +172,7 @@ def _makers_of(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidat
 
 def _can_end(pattern: str, name: str) -> bool:
     """Whether a name can be the end of an asset that a pattern matches."""
-    return bool(name) and pattern.rpartition("/")[2] in ("*", "**", name.rpartition("/")[2])
+    return bool(name) and parts_of(pattern)[-1] in ("*", "**", parts_of(name)[-1])
 
 
 def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_Candidate]:

@@ -29,7 +29,9 @@ from comity.node.client import (
     StepForm,
     TermForm,
 )
+from comity.node.client.forms import StepOutcome
 from comity.node.client.version_answers import ExecReport, OutputState
+from comity.protocol.deciding.execution_modes import Way
 from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument
@@ -86,11 +88,11 @@ class MadeOutput:
 class ProcessReport:
     """The report of a process. `status` is the exit status of the command; None if it was not started."""
 
-    outcome: str
+    outcome: StepOutcome
     intent: str
     run: str
     permit: str = ""
-    way: str = "staged"
+    way: Way = "staged"
     status: int | None = None
     causes: list[TermForm] = field(default_factory=list[TermForm])
     needs: list[TermForm] = field(default_factory=list[TermForm])
@@ -464,7 +466,7 @@ class _WrittenOutput(StagedOutput):
 
     def __init__(self, course: Course, output: _Output) -> None:
         planned, self._output = output.planned, output
-        slot = Slot(tuple(planned.asset.split("/")), planned.partition)
+        slot = Slot.named(planned.asset, planned.partition)
         super().__init__(course, output.store, {slot: planned.written(output.place)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:

@@ -106,9 +106,10 @@ class Delta(Lake):
         except import_module("deltalake.exceptions").DeltaProtocolError:
             # Only the library's own engine knows deletion vectors and renamed columns. It reads all files.
             scan = self._table.scan(list(dict.fromkeys([*names, *self.where])))
-            for batch in pa.RecordBatchReader.from_stream(scan) if wanted else ():
-                schema = pa.schema(map(self.schema.field, batch.schema.names))
-                yield pa.table(batch).cast(schema).filter(self._test).select(names)
+            if wanted:
+                for batch in pa.RecordBatchReader.from_stream(scan):
+                    schema = pa.schema(map(self.schema.field, batch.schema.names))
+                    yield pa.table(batch).cast(schema).filter(self._test).select(names)
             return
         for name in sorted(wanted):
             yield fragments[name].to_table(schema=self.schema, columns=list(names))

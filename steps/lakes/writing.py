@@ -479,7 +479,8 @@ def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
         ),
     ):
         allowed, replaced = allowed_names(names, permitted, any_case), replaced_names(names, permitted)
-        for name in (name for name in names if name in replaced or name not in allowed):
+        if lost := [name for name in names if name in replaced or name not in allowed]:
+            name = lost[0]
             what = "replaces" if name in allowed else "withholds"
             why = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
             raise unwritable(NOT_ENFORCEABLE, why)

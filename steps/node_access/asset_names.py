@@ -17,7 +17,7 @@ import msgspec
 
 from comity.node.client import TermForm
 from comity.protocol.writing.identifiers import AssetId
-from comity.protocol.writing.spelling import asset_spelled, has_member
+from comity.protocol.writing.spelling import AssetName, asset_spelled, has_member
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
 from comity.steps.storage.port import words_of
@@ -30,7 +30,7 @@ _SOMEBODY: Final = "a.example"
 def name_problem(asset: str, governed: GovernedAssets | None) -> str:
     """Why a name is no asset's, or differs only in capitals from one that policy covers; empty if it is right."""
     try:
-        msgspec.convert(asset_spelled(asset if has_member(asset) else f"{_SOMEBODY}/{asset}"), AssetId)
+        msgspec.convert(AssetName.typed(asset, _SOMEBODY).id, AssetId)
     except msgspec.ValidationError:
         return (
             f"{asset[:_SHOWN_MAX]!r} is not the name of an asset: write an own asset as 'released' or"
@@ -62,9 +62,9 @@ def file_problem(
         if is_covered or not is_input:
             return ""
         return f"{beside} cannot be read: restore it, or make the file again"
-    asset, (member, _, own_name) = asset_spelled(name), body.asset.partition("/")
+    asset, stored = asset_spelled(name), AssetName.of_id(body.asset)
     members = _own_members(governed)
-    is_same = asset == body.asset or (asset == own_name and (member in members or "" in members))
+    is_same = asset == body.asset or (asset == stored.path and (stored.member in members or "" in members))
     if is_same and partition == body.partition:
         return ""
     return (
@@ -80,10 +80,10 @@ def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | Non
         TermForm(
             "not_the_writer",
             {"asset": asset, "member": member},
-            message=f"{asset} is another organization's asset: only {asset.partition('/')[0]} writes it",
+            message=f"{asset} is another organization's asset: only {AssetName.of_id(asset).member} writes it",
         )
         for asset in outputs
-        if has_member(asset) and asset.partition("/")[0] not in _own_members(governed)
+        if has_member(asset) and AssetName.of_id(asset).member not in _own_members(governed)
     ]
 
 

@@ -43,8 +43,9 @@ class PatientClient(AttestingClient):
         pause: Callable[[float], None] = time.sleep,
         say: Callable[[str], None] | None = None,
     ) -> None:
-        # This copies the address, the token and its file.
-        vars(self).update(vars(client))
+        super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # of the base class
+        self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
+        self._token_file, self._local = client._token_file, client._local  # noqa: SLF001
         self._wait_s = wait_s
         self.clock = clock
         self.pause = pause

@@ -14,7 +14,7 @@ from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
 from comity.node.client.export_forms import REVIEW
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 from comity.steps.permits.column_names import changes_of_columns
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -28,7 +28,7 @@ COLUMNS_NAMED_MAX: Final = 60
 
 
 def name_of(permitted: PermittedOutput) -> str:
-    return assets_as_written(permitted.asset.partition("/")[2])
+    return AssetName.of_id(permitted.asset).written_path
 
 
 def may_be_value(name: str) -> bool:
@@ -97,8 +97,9 @@ def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: 
         f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
         f" personal.{more} Then run `comity policy publish`"
     )
-    for coalition in permitted.export.shared_in if permitted.export is not None else ():
-        text += f". The policy of {coalition} needs the change too: `comity policy publish --coalition {coalition}`"
+    if permitted.export is not None:
+        for coalition in permitted.export.shared_in:
+            text += f". The policy of {coalition} needs the change too: `comity policy publish --coalition {coalition}`"
     columns = next(for_columns({}, names), None) or {}
     return unwritable("personal_kept", text, asset=permitted.asset, **columns)
 
@@ -145,7 +146,7 @@ def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput
 
     search = ContactSearch(harmless_in(permitted))
     search.add(pa.array(permitted.allowed(names), pa.large_string()))
-    for kind in search.findings():
+    if kind := next(iter(search.findings()), None):
         text = f"the names of its columns are {kind}, as in a table that was pivoted by them. Pivot by another column"
         raise unwritable("personal_kept", text, asset=permitted.asset)
 

@@ -186,7 +186,8 @@ def placed_content(
     if seen is not None and must_see and not seen.rows():
         # The place may show only the columns of its table.
         allowed = allowed_names(seen.names, held.permitted, any_case)
-        for name in sorted(set(seen.names).difference(allowed)):
+        if forbidden := set(seen.names).difference(allowed):
+            name = min(forbidden)
             text = f"its declared place has the column {name!r}, which the permit does not allow"
             raise unwritable("column_not_permitted", text, column=name)
     return content if seen is None else within_permit(content, seen, held, replace(summary, had_data=True))
@@ -260,9 +261,10 @@ class _Stored(Result):
         allowed = set(names)
         if self.seen.schemas is not None:
             allowed &= {name for schema in self.seen.schemas() for name in nested_columns(schema)}
-        for part in self.parts_of(sorted(allowed)) if allowed else ():
-            nested = (name for name in nested_columns(part.schema) if name in allowed)
-            yield from (name for name in nested if part.column(name).null_count < part.num_rows)
+        if allowed:
+            for part in self.parts_of(sorted(allowed)):
+                nested = (name for name in nested_columns(part.schema) if name in allowed)
+                yield from (name for name in nested if part.column(name).null_count < part.num_rows)
 
     def require_without(self, names: Sequence[str]) -> None:
         summary, returned = self.summary, [*(self.summary.names or ()), *self.withheld]

@@ -118,7 +118,7 @@ class Asset:
 
     @property
     def slot(self) -> Slot:
-        return Slot(tuple(self.name.split("/")), self.partition)
+        return Slot.named(self.name, self.partition)
 
     def column_notes(self) -> list[ColumnNoteForm]:
         """The classes and sources of the columns, for the intent."""

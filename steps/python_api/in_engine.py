@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.forms import DatasetForm, TableReadForm
-from comity.protocol.writing.spelling import with_article
+from comity.protocol.writing.spelling import parts_of, with_article
 from comity.steps.course.course import Course
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
@@ -178,4 +178,4 @@ def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[s
 def _table_names(course: Course) -> list[str]:
     """The last parts of the names of a step's assets. Tables with these names are not child tables."""
     assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
-    return [asset.rpartition("/")[2] for asset in assets]
+    return [parts_of(asset)[-1] for asset in assets]

@@ -305,8 +305,8 @@ def places_of(
     default = store_at(store)
     if isinstance(node, LocalNode) and node.ruled:
         reading = [_local_input(asset, default, node) for asset in inputs]
-        for asset in (output for output in outputs if output.table is not None):
-            text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
+        if tables := [output.table for output in outputs if output.table is not None]:
+            text = f"under the rules of a local node, results stay in its folder, and {tables[0]} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
     reading = [_input_place(asset, default) for asset in inputs]

@@ -183,8 +183,8 @@ class _Hashing:
         kind, arguments, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
         self._update("object", f"{kind.__module__}.{kind.__qualname__}".encode())
         self.take(arguments)
-        for part in state[:1]:
-            self.take(part)
+        if state:
+            self.take(state[0])
         for more in state[1:3]:
             self.take(list(more) if more is not None else None)
 

@@ -57,9 +57,10 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
             raise unwritable("staged_type_differs", message, type=actual)
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
-    for batch in result.parts_of(columns) if columns else ():
-        for column, wanted_rows in declared.belongs.items():
-            outsides[column] += count_outside(batch, column, wanted_rows, typed=schema is not None)
+    if columns:
+        for batch in result.parts_of(columns):
+            for column, wanted_rows in declared.belongs.items():
+                outsides[column] += count_outside(batch, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
         if outside:
             message = f"rows of another partition, by the column {column!r}: {outside}"

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protoc
 from comity.node.client.forms import DatasetForm
 from comity.protocol.deciding.replaced_values import OLDER_ROWS
 from comity.protocol.errors import ComityError
+from comity.protocol.writing.spelling import parts_of
 from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
@@ -82,6 +83,10 @@ class Slot:
 
     path: tuple[str, ...]
     partition: str = ""
+
+    @classmethod
+    def named(cls, name: str, partition: str) -> Slot:
+        return cls(parts_of(name), partition)
 
     @property
     def name(self) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.port import FileError, Slot, Storage, StoredVersion, portions
@@ -102,7 +103,7 @@ class Store(ABC):
         for slot, output in zip(slots, permitted, strict=False):
             require_known(output.obligations)
             if folder == IN_PLACE:
-                self.copies(output.asset.partition("/")[0], slot)
+                self.copies(AssetName.of_id(output.asset).member, slot)
 
     def is_written(self, value: object) -> bool:
         return isinstance(value, self.written_kind)

@@ -246,8 +246,10 @@ def _classes_in(annotation: object) -> Iterator[object]:
 
 def kind_of_class(value: object) -> str | None:
     """The kind of the tables of a class; None for any other class or value."""
-    for kind in _KINDS if isinstance(value, type) else ():
+    if not isinstance(value, type):
+        return None
+    for kind in _KINDS:
         library, _, name = kind.partition(".")
-        if library in sys.modules and issubclass(cast("type", value), getattr(sys.modules[library], name)):
+        if library in sys.modules and issubclass(value, getattr(sys.modules[library], name)):
             return kind
     return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, asset_spelled, has_member, whole_pattern
+from comity.protocol.writing.spelling import AssetName, AssetSlot, asset_spelled, has_member, whole_pattern
 
 OWN, PARTNER = "north.example", "south.example"
 CASES = asset_spelled("Fälle")
@@ -19,6 +19,12 @@ def test_an_id_gives_every_form_of_the_name() -> None:
     assert name.as_written(OWN) == name.written_path == "study/Fälle"
     assert name.as_written(PARTNER) == name.as_written() == f"{OWN}/study/Fälle"
     assert {name} == {AssetName.typed("study/Fälle", OWN)}
+
+
+def test_a_slot_loses_its_member_and_keeps_its_partition() -> None:
+    assert AssetSlot(f"{OWN}/study/visits", "2026/01").without_member() == AssetSlot(
+        "study/visits", "2026/01"
+    )
 
 
 def test_an_id_without_a_slash_is_a_member() -> None:
@@ -41,7 +47,7 @@ def test_an_id_without_a_slash_is_a_member() -> None:
     ],
 )
 def test_a_name_has_a_member_by_the_known_domains_or_else_by_a_dot(
-    text: str, domains: set[str] | None, expected: bool
+    text: str, domains: set[str] | None, *, expected: bool
 ) -> None:
     assert has_member(text, domains) == expected
     assert AssetName.typed(text, OWN, domains).id == (text if expected else f"{OWN}/{text}")

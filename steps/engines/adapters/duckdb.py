@@ -258,8 +258,8 @@ class DuckDB(Engine):
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
             writing = f"{self._filter_on(name)} and event_manipulation <> 'UPDATE'"
-            for (trigger,) in self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
-                return f"it has the trigger {trigger}"
+            if triggers := self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
+                return f"it has the trigger {triggers[0][0]}"
         pointing = self.run(
             f"select table_name from duckdb_constraints() where {self._filter_on(name[:2])}"
             f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.literal(name[2])})"

@@ -229,9 +229,10 @@ class PostgreSQL(Engine):
         else:
             options = {"cursor_factory": importlib.import_module("psycopg2.extensions").cursor}
         with self.connection.cursor(**options) as cursor:
-            for name in _ENDS if hasattr(cursor, "adapters") else ():
-                finite = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
-                cursor.adapters.register_loader(name, _loader_with_infinity(name, finite))
+            if hasattr(cursor, "adapters"):
+                for name in _ENDS:
+                    finite = cursor.adapters.get_loader(cursor.adapters.types[name].oid, cursor.format)
+                    cursor.adapters.register_loader(name, _loader_with_infinity(name, finite))
             yield cursor
 
     def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:

@@ -108,9 +108,10 @@ def copy_rights(file: Path, like: Path, least: int = 0) -> None:
                 os.chown(file, owner, wanted.st_gid)
                 break
         has_group = file.stat().st_gid == wanted.st_gid
-        for name in _ACCESS_LISTS if has_group and hasattr(os, "getxattr") else ():
-            with contextlib.suppress(OSError):
-                os.setxattr(file, name, os.getxattr(like, name))
+        if has_group and hasattr(os, "getxattr"):
+            for name in _ACCESS_LISTS:
+                with contextlib.suppress(OSError):
+                    os.setxattr(file, name, os.getxattr(like, name))
         mode = stat.S_IMODE(wanted.st_mode)
         set_mode(file, (mode if has_group else mode & ~stat.S_IRWXG) | least)
 

@@ -71,7 +71,7 @@ def _add_tables(
 ) -> None:
     existing, staged, placed = versions.table_names(connection), dict[str, Slot](), set[str]()
     for entry in versions.every_entry(connection):
-        slot = Slot(tuple(entry.asset.split("/")), entry.partition)
+        slot = Slot.named(entry.asset, entry.partition)
         if entry.number:
             placed.add(entry.name)
         else:

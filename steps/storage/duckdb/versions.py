@@ -25,6 +25,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import parts_of
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_BYTES_MAX
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.duckdb.attaching import use_all_cores
@@ -233,7 +234,7 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, e
         )
         promoted = {str(asset): bool(is_promoted) for asset, is_promoted in rows}
     for other in sorted(promoted.keys() - {slot.name}):
-        if view_of(other.split("/")).folded == shown.folded:
+        if view_of(parts_of(other)).folded == shown.folded:
             raise ConfigError(
                 f"{slot.name} and {other} cannot be kept in one database: DuckDB does not tell their names apart;"
                 " give one of them another key, or a database of its own"

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from comity.node.client import NodeClient
 from comity.node.client.governance_forms import EVERYBODY, DeletionForm, OldVersion
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.storage.disk.asset_folder import sidecar_of
 from comity.steps.storage.disk.file_system import flush_folder
 from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
@@ -77,7 +78,7 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
     if root is not None and root.is_dir() and not any(root.glob("*")):
         raise FileError(
             f"{root} is empty, although a copy of {asset} is on record: mount it. If its copies are really gone,"
-            f" make the folder {root / asset.partition('/')[0]}"
+            f" make the folder {root / AssetName.of_id(asset).member}"
         )
 
 

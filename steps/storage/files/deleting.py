@@ -120,6 +120,6 @@ def _doubt(path: Path, old: OldFiles) -> str:
     """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
     if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
         return f"{path} may have been written again without a record, in audit mode or without a policy"
-    for staged in (*unfinished(path), *unfinished(path, sidecars=True)) if _is_in_place(path) else ():
-        return f"{staged} is staged: wait for its step, or else read the asset in a step, which finishes the write"
+    if _is_in_place(path) and (staged := [*unfinished(path), *unfinished(path, sidecars=True)]):
+        return f"{staged[0]} is staged: wait for its step, or else read the asset in a step, which finishes the write"
     return ""

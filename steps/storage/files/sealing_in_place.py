@@ -19,6 +19,7 @@ from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import MAGIC, Heading, secret_id
 from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
     NEXT_FOLDER,
@@ -94,7 +95,9 @@ class Sealer:
         for sidecar in sidecars:
             if record := actuation_in(sidecar):
                 bodies[decode_sidecar(sidecar).actuation.hex()] = record[1]
-        own = [version for version, body in bodies.items() if body.asset.startswith(f"{self.member}/")]
+        own = [
+            version for version, body in bodies.items() if AssetName.of_id(body.asset).member == self.member
+        ]
         known = self.client.sealed_versions(own)
         if is_clear and own and known.unknown == own:
             raise FileError(f"{where} is in clear, and the node has no record of it: materialize it again")
@@ -225,7 +228,7 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: OnProgress) 
                     f"{path} is {file.heading.asset}, under the secret {file.heading.secret.hex()}. It is a partner's"
                     " file, or only a newer backup has that secret"
                 )
-            if (member := file.heading.asset.partition("/")[0]) in path.relative_to(place).parts[:-1]:
+            if (member := AssetName.of_id(file.heading.asset).member) in path.relative_to(place).parts[:-1]:
                 raise FileError(
                     f"{path} is a copy, which partners could then read without a permit. If you want that, name its"
                     f" folder {member}"

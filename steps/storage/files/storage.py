@@ -357,9 +357,10 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             table = ParquetTable(large.opened if large is not None else data)
             result, schema, rows = Result(table.columns, table.rows_of), table.schema, len(table)
             check_names(result.names)
-            for _ in table.tables() if adopted else ():
-                # All of it can be read.
-                pass
+            if adopted:
+                for _ in table.tables():
+                    # All of it can be read.
+                    pass
         names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
         content = replace(self.describe(staged), rows=rows, columns=names, subjects=subjects)
         return replace(content, seal=staged.seal, salted=bool(staged.prepared.salt))

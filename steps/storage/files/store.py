@@ -6,6 +6,7 @@ import contextlib
 import math
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from itertools import product, takewhile
@@ -15,7 +16,7 @@ from typing import Any, ClassVar, Final
 from comity.node.client import NodeClient, NotFoundError
 from comity.node.client.governance_forms import OldVersion
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import AssetName, AssetSlot, parts_of
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large
@@ -57,7 +58,7 @@ class PartnerInput:
     def find(self, partition: str) -> StoredVersion[FormattedFile]:
         # The partner decides about the format of its files.
         names = self.only or {
-            form: name_of(self.name.split("/"), partition, form) for form in FORMATS.values()
+            form: name_of(parts_of(self.name), partition, form) for form in FORMATS.values()
         }
         copies = [
             FormattedFile(read[0], form).as_version(self.exchange.where(name), read[1])
@@ -130,12 +131,12 @@ class Files(Store):
         return FilesStorage(place, self.form)
 
     def of_partner(self, name: str) -> PartnerInput:
-        exchange = self._locations(self.read_from or self.exchange).of(name.partition("/")[0])
+        exchange = self._locations(self.read_from or self.exchange).of(AssetName.of_id(name).member)
         return PartnerInput(name, exchange, self.partner_bytes_max)
 
     def has_location_for(self, name: str) -> bool:
         locations = self._locations(self.read_from or self.exchange).locations
-        return not locations.keys().isdisjoint((name.partition("/")[0], EVERYBODY))
+        return not locations.keys().isdisjoint((AssetName.of_id(name).member, EVERYBODY))
 
     def parsed(self, found: StoredVersion[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadBounds, parse_table
@@ -227,13 +228,14 @@ class Files(Store):
         problems = list(self._delete_old_copies(client, deadline))
         copied, results = list[str](), client.kept_results()
         for kept in takewhile(lambda _: time.monotonic() < deadline, results):
-            member, *path = assets_as_written(kept.asset).split("/")
-            slot = Slot(tuple(path), kept.partition)
-            copies = self.copies(member, slot)
+            name = AssetName.of_id(kept.asset)
+            slot = Slot(name.written_parts, kept.partition)
+            copies = self.copies(name.member, slot)
             try:
                 if copies is not None and copies.own.exists():
                     is_copied, refused = copies.make_approved(client, kept)
-                    copied += [slot.words()] * is_copied
+                    if is_copied:
+                        copied.append(slot.words())
                     problems += [f"{slot.words()}: {cause.message}" for cause in refused]
             except FileError as exc:
                 problems.append(str(exc))
@@ -241,18 +243,20 @@ class Files(Store):
 
     def _delete_old_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
         """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""
-        shared, slots = self._locations(self.exchange), dict[tuple[str, str], dict[int, OldVersion]]()
+        shared, slots = self._locations(self.exchange), defaultdict[AssetSlot, dict[int, OldVersion]](dict)
+        if not shared.locations:
+            return
         # A node of an earlier release has no such versions.
         with contextlib.suppress(NotFoundError):
-            for version in client.out_of_date("exchange") if shared.locations else ():
-                slots.setdefault((version.asset, version.partition), {})[version.generation] = version
+            for version in client.out_of_date("exchange"):
+                slots[AssetSlot(version.asset, version.partition)][version.generation] = version
         # Deletions that cannot be signed come again in each call. In a fixed order, they could use up all its time.
         shuffled = random.sample(list(slots.items()), len(slots))
-        for (asset, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
-            member, *path = assets_as_written(asset).split("/")
-            slot = Slot(tuple(path), partition)
+        for (asset_id, partition), old in takewhile(lambda _: time.monotonic() < deadline, shuffled):
+            asset = AssetName.of_id(asset_id)
+            member, slot = asset.member, Slot(asset.written_parts, partition)
             try:
-                names = [name_of([member, *path], partition, form) for form in FORMATS.values()]
+                names = [name_of([member, *slot.path], partition, form) for form in FORMATS.values()]
                 own, places = self.in_place.path(slot), product(shared.locations.values(), names)
                 # Otherwise another store has made the copies, and only that one can say that they are gone.
                 if own.exists() or any(exchange.sidecar(name) for exchange, name in places):
