@@ -60,6 +60,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "pool",
         "sealed",
         "share",
+        "startup",
         "values",
     ]
 
