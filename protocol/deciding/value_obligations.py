@@ -212,8 +212,8 @@ def in_words(code: str, parameters: Parameters) -> str:
         return ""
     named = ", ".join(columns_of(parameters)) or f"the columns of the class {parameters['class']}"
     days = period_of(code, parameters)
-    unit = "day" if days == 1 else "days"
-    period = "" if days is None else f"; a withdrawal reaches this version within {days} {unit}"
+    plural = "" if days == 1 else "s"
+    period = "" if days is None else f"; a withdrawal reaches this version within {days} day{plural}"
     key = ", under the shared key" if amount == SHARED else ""
     return {
         FIXED: f"replace {named} by {amount}" if how else f"empty {named}",

@@ -29,7 +29,8 @@ def test_steps_of_the_wrong_time_run_again(monkeypatch, restarts):
         assert north.bridge.submit_step(unbegun).outcome == "execute"
         approve(old.intent)
         institute.bridge.step(old.intent, 2.0)
-        clock.second = 0
+        # In the very second of the old intent, the same step would have the same id.
+        clock.second = 2
         eventually(lambda: all(member.reader("study").status()["votes"] for member in (north, institute)))
         assert north.work(north.bridge.submit_step(unbegun))
         assert north.make("derived", "made")
