@@ -23,7 +23,7 @@ from pooling_sites import VISITS, made_up_visits, open_site
 
 pytestmark = pytest.mark.slow
 
-FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed or size")
+FURTHER = pytest.mark.thorough("test_seeded_questions.py has another seed")
 GROUPS = ["ward", "sex", "smoker", "died", "year(admitted)", "CASE WHEN age < 50 THEN 'a' ELSE 'b' END"]
 
 
@@ -175,7 +175,7 @@ def ordinary_fates(folder: Path, sites: tuple[int, ...]) -> list[tuple[int, str]
     return [(figure[0], max(at_sites)) for figure, at_sites in fates.items() if len(at_sites) == len(sites)]
 
 
-@pytest.mark.parametrize("sites", [(4_500,), pytest.param((9_000, 6_500, 4_500), marks=FURTHER)])
+@pytest.mark.parametrize("sites", [(9_000, 6_500, 4_500)])
 def test_ordinary_questions_are_mostly_exact_until_a_few_rows_are_added(
     tmp_path: Path, sites: tuple[int, ...]
 ) -> None:
