@@ -103,6 +103,19 @@ def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
     assert "absent" in build_site(copy)
 
 
+@pytest.mark.parametrize(("idle_builds", "failure"), [(1, None), (9, "The site lacks these pages: index.md")])
+def test_a_build_that_saw_no_page_is_repeated(tmp_path, monkeypatch, idle_builds, failure) -> None:
+    generator = tmp_path / "generator"
+    generator.write_text(
+        f"#!/bin/sh\necho >>builds\n[ $(wc -l <builds) -le {idle_builds} ] || (mkdir site && touch site/index.html)\n"
+    )
+    generator.chmod(0o755)
+    monkeypatch.setattr("manual.site.ZENSICAL", generator)
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/index.md").write_text("# Start\n")
+    assert build_site(tmp_path) == failure
+
+
 @pytest.mark.slow
 async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")

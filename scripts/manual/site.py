@@ -10,10 +10,32 @@ from typing import Final
 from manual import ROOT
 
 ZENSICAL: Final = ROOT / ".venv-docs/bin/zensical"
+# On a busy machine Zensical can end before it has seen the pages. A fault of the manual fails every attempt.
+ATTEMPTS: Final = 4
 
 
 def build_site(root: Path) -> str | None:
     """Write `site/` below a root. Returns Zensical's report if the build fails, such as for a dead link."""
+    failure = None
+    for _ in range(ATTEMPTS):
+        failure = _build_once(root) or _missing_pages(root)
+        if failure is None:
+            break
+    return failure
+
+
+def _missing_pages(root: Path) -> str | None:
+    """Name the pages that the site lacks: a build that has not seen a page has not checked its links."""
+    missing = []
+    for page in sorted((root / "docs").rglob("*.md")):
+        name = page.relative_to(root / "docs")
+        built = name.with_name("index.html") if name.name == "README.md" else name.with_suffix(".html")
+        if not (root / "site" / built).exists():
+            missing.append(str(name))
+    return f"The site lacks these pages: {', '.join(missing)}" if missing else None
+
+
+def _build_once(root: Path) -> str | None:
     command = [str(ZENSICAL), "build", "--strict", "--clean"]
     built = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     report = re.sub(r"\x1b\[[0-9;]*m", "", built.stdout + built.stderr)
