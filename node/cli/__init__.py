@@ -4,6 +4,7 @@
 A module has the name of its command: `comity node backup` is in `node.py`, or in a `node_*.py` beside it.
 """
 
+import atexit
 import codecs
 import gc
 import io
@@ -12,8 +13,9 @@ import sys
 
 def main() -> None:
     """The entry point."""
-    # The objects that imports make stay. Python would look through them for garbage again and again.
+    # The objects that imports make stay. Python would look through them for garbage again and again, and at its end.
     gc.set_threshold(500_000, 20, 20)
+    atexit.register(gc.freeze)
     write_any_character(sys.stdout)
     from comity.node.cli.assembly import FOLDERS, assembled
     from comity.node.cli.terminal.commands import skip_unnamed

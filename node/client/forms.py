@@ -18,11 +18,13 @@ from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa
 from comity.node.client.export_forms import ExportTerms
 from comity.node.client.key_forms import Recipient
 from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.term_forms import GovernanceForm as GovernanceForm  # noqa: PLC0414
+from comity.node.client.term_forms import ParameterForm as ParameterForm  # noqa: PLC0414
+from comity.node.client.term_forms import TermForm as TermForm  # noqa: PLC0414
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.deciding.column_classes import names_among, names_without
 from comity.protocol.deciding.execution_modes import Way
 
-ParameterForm: TypeAlias = int | str
 ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
 StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
 """`ungoverned`: no policy covers the step. `held`: too few members are connected; the node asks again by itself."""
@@ -31,23 +33,6 @@ STARTED_TOGETHER_MAX: Final = 256
 """The number of further partitions in one start. They take the node some tenths of a second."""
 SOURCE_FILES_MAX: Final = 20_000
 """The number of files in the sources of one step. Their paths and digests fill half of a request."""
-
-
-@dataclass(frozen=True, slots=True)
-class TermForm:
-    """A cause, a need or an obligation: a stable code with parameters."""
-
-    code: str
-    parameters: dict[str, ParameterForm] = field(default_factory=dict[str, ParameterForm])
-    rule: str = ""
-    message: str = ""
-    """One sentence for people, made from code and parameters."""
-
-    def in_words(self) -> str:
-        """The sentence. Without one, the code with its parameters, and the rule that says it."""
-        listed = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
-        text = f"{self.code} ({listed})" if listed else self.code
-        return self.message or (f"the rule {self.rule} says {text}" if self.rule else text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -749,20 +734,6 @@ class ExplainAnswer:
     """Obligations that probably count something else than was meant, as sentences for people."""
     lifted: list[list[PermittedOutput]] = field(default_factory=list[list[PermittedOutput]])
     """For each of `lifts`: the outputs that would then be permitted, with their columns and obligations."""
-
-
-@dataclass(frozen=True, slots=True)
-class GovernanceForm:
-    """The governance state of data, as its actuation states it."""
-
-    tier: int
-    realm: str
-    owners: list[str]
-    purpose: str
-    weight: int
-    data_classes: list[str] = field(default_factory=list[str])
-    authority_classes: list[str] = field(default_factory=list[str])
-    restrictions: list[TermForm] = field(default_factory=list[TermForm])
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.machines.releasing import ReleaseNeeds
-from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
+from comity.node.client.term_forms import TermForm
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.pooling.records import is_answer, is_for_questions

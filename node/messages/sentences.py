@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from comity.node.client.forms import ParameterForm, TermForm
+from comity.node.client.term_forms import ParameterForm, TermForm
 from comity.node.messages.catalogue import CausePage, page_for
 from comity.node.messages.escaping import visible_word, word
 from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS, columns_of, in_words

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.forms import GovernanceForm, TermForm
 from comity.node.client.problems import Refused
+from comity.node.client.term_forms import GovernanceForm, TermForm
 from comity.node.messages.escaping import visible_word
 from comity.node.messages.sentences import cause_sentence, need_sentence, obligation_sentence
 from comity.protocol.bodies.outcome import Cause, Need, Obligation

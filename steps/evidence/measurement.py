@@ -529,14 +529,15 @@ def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes
     if size > RECORD_BYTES_MAX:
         raise ConfigError(f"{record} has {size} bytes where at most {RECORD_BYTES_MAX} are allowed")
     metadata = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
+    left_out = ("..", "/", f"{info_name}/")
     rows: list[str] = []
     for line in record.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         named, _, length = line.rpartition(",")
         path, _, rest = named.rpartition(",")
         path = path.strip('"')
-        if path.startswith(("..", "/")) or "__pycache__" in path:
+        if "__pycache__" in path:
             continue
-        if path.startswith(f"{info_name}/") and path not in metadata:
+        if path.startswith(left_out) and path not in metadata:
             continue
         rows.append(f"{path},{rest}\n")
         if path.endswith(_INSTALLED_CODE) and rest.startswith("sha256="):

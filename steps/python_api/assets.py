@@ -15,7 +15,6 @@ from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_choice import require_filled
 from comity.steps.permits.column_names import named
 from comity.steps.storage.disk.local_paths import local_path
-from comity.steps.storage.duckdb.store import DuckDB
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
@@ -177,7 +176,11 @@ def store_at(store: StoreOrPath | None) -> Store:
         require_filled(os.environ, STORE_VARIABLE, f"to use the folder {DEFAULT_STORE}")
         store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
     path = Path(local_path("store", store))
-    return DuckDB(path) if path.suffix.lower() in _DATABASES else Files(path)
+    if path.suffix.lower() not in _DATABASES:
+        return Files(path)
+    from comity.steps.storage.duckdb.store import DuckDB
+
+    return DuckDB(path)
 
 
 def require_texts(what: str, values: Iterable[object]) -> None:

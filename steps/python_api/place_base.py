@@ -29,7 +29,10 @@ class Place(ABC):
     Attributes:
         name: the asset as the intent names it.
         is_partners: whether it is a partner's, whose bytes are always verified.
+        is_callers: whether the caller's functions `load` and `save` reach it.
     """
+
+    is_callers = False
 
     def __init__(self, asset: Asset) -> None:
         self.asset, self.name = asset, asset_spelled(asset.name)

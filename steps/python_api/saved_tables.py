@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -15,9 +14,8 @@ from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSumm
 from comity.steps.project_stores.stored_table import distinct_values, narrowed
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.port import MeasuredVersion
-from comity.steps.tables.arrow import Table, arrow_table
 from comity.steps.tables.batches import whole
-from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.tables.data_frames import in_kind, kind_of, own_copy
 from comity.steps.tables.formats import is_batch_frame
 from comity.steps.tables.subjects import subjects_in
 
@@ -70,8 +68,3 @@ class SavedTable(SavedOutput):
 
     def may_add(self) -> bool:
         return self.given is None or not self.given.is_counted
-
-
-def own_copy(table: object) -> Table:
-    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
-    return copy.deepcopy(arrow_table(table))

@@ -45,7 +45,7 @@ from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClie
 from comity.steps.permits.column_names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.place_base import Place
-from comity.steps.python_api.places import FromWriter, WithCaller, places_of
+from comity.steps.python_api.places import FromWriter, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
@@ -332,7 +332,7 @@ class Step:
             text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
             raise missing(text, place.asset.name) from exc
         except ReadRefused as exc:
-            is_other = exc.codes == ["content_changed"] and isinstance(place, WithCaller)
+            is_other = exc.codes == ["content_changed"] and place.is_callers
             if not (is_other and is_in_engine(self._course.recorded_as(place.name, partition))):
                 raise
             advice = "Its record has the digest of an engine: give it table=comity.Table(...), or load a frame of Spark"
@@ -572,5 +572,5 @@ def _output_form(place: Place) -> OutputForm:
         sign=_sign_of(place),
         column_notes=asset.column_notes(),
         # Nobody can tell beforehand whether `save` replaces the table.
-        keeps_rows=isinstance(place, WithCaller) or asset.writes_itself,
+        keeps_rows=place.is_callers or asset.writes_itself,
     )

@@ -7,6 +7,7 @@ pandas and pyarrow.
 
 from __future__ import annotations
 
+import copy
 import importlib
 import importlib.util
 import sys
@@ -123,6 +124,11 @@ def _kind_in(table: Any) -> str:
 
 
 @shows_no_value
+def own_copy(table: object) -> Table:
+    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
+    return copy.deepcopy(arrow_table(table))
+
+
 def in_kind(table: object, kind: str) -> object:
     """Convert a table of Arrow or in a file, or a data frame of pandas, to a kind of table."""
     if kind == AS_STORED:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import gc
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -99,7 +97,8 @@ def pool(
     """
     from comity.node.client import pool_client
 
-    _spare_cpu()
+    # Arrow imports NumPy, whose idle threads would spin.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     client = _client(at)
     if tables or not any((sql, describe, by, columns)):
         offered = pool_client.offered_tables(client)
@@ -133,13 +132,6 @@ def _require_writable(out: Path | None, proof: Path | None, *, force: bool) -> N
 
 def _listed(texts: list[str] | None) -> list[str]:
     return [name.strip() for text in texts or () for name in text.split(",")]
-
-
-def _spare_cpu() -> None:
-    # Otherwise Python searches all of sqlglot and Arrow for garbage before it ends.
-    atexit.register(gc.freeze)
-    # Arrow imports NumPy, whose idle threads would spin.
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 
 def _client(at: CommonOptions) -> NodeClient:

@@ -1,0 +1,39 @@
+"""Defines the forms of a cause, a need or an obligation, and of the governance state of a version."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+ParameterForm: TypeAlias = int | str
+
+
+@dataclass(frozen=True, slots=True)
+class TermForm:
+    """A cause, a need or an obligation: a stable code with parameters."""
+
+    code: str
+    parameters: dict[str, ParameterForm] = field(default_factory=dict[str, ParameterForm])
+    rule: str = ""
+    message: str = ""
+    """One sentence for people, made from code and parameters."""
+
+    def in_words(self) -> str:
+        """The sentence. Without one, the code with its parameters, and the rule that says it."""
+        listed = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
+        text = f"{self.code} ({listed})" if listed else self.code
+        return self.message or (f"the rule {self.rule} says {text}" if self.rule else text)
+
+
+@dataclass(frozen=True, slots=True)
+class GovernanceForm:
+    """The governance state of data, as its actuation states it."""
+
+    tier: int
+    realm: str
+    owners: list[str]
+    purpose: str
+    weight: int
+    data_classes: list[str] = field(default_factory=list[str])
+    authority_classes: list[str] = field(default_factory=list[str])
+    restrictions: list[TermForm] = field(default_factory=list[TermForm])
