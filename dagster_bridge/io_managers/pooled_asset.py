@@ -43,6 +43,8 @@ QUESTION: Final = "comity/question"
 """On a materialization of a pooled asset: the id of its question."""
 SITES: Final = "comity/sites"
 """On a materialization or failure of a pooled asset: the state of each site, such as `answered` or `waits`."""
+CUTS: Final = "comity/cuts"
+"""On a materialization of a pooled asset: the day of each site's data cut, or null if it has made none."""
 
 _OPTIONS: Final = (
     "automation_condition", "code_version", "deps", "description", "group_name", "key_prefix", "kinds", "metadata",
@@ -154,6 +156,7 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
         CONTENT: dg.MetadataValue.text(BOUND),
         QUESTION: dg.MetadataValue.text(outcome.question.question),
         SITES: dg.MetadataValue.json({site: answer.state for site, answer in outcome.sites.items()}),
+        CUTS: dg.MetadataValue.json(outcome.cut_dates),
     }
     add_partition_metadata(context, key, {"": metadata})
 

@@ -126,6 +126,10 @@ class Outcome:
         """The time of the data cut of each site that has answered; 0 if it has made none."""
         return {site: answer.cut for site, answer in self.sites.items() if answer.state == "answered"}
 
+    @property
+    def cut_dates(self) -> dict[str, str | None]:
+        return cut_dates(self.cuts)
+
 
 def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
     sql: str = "",
@@ -199,7 +203,7 @@ def _frame_with_facts(outcome: Outcome) -> pd.DataFrame:
         question=outcome.question.question,
         version=outcome.version,
         sites=list(outcome.cuts),
-        cuts=cut_dates(outcome.cuts),
+        cuts=outcome.cut_dates,
         notes=list(outcome.result.notes),
     )
     return frame

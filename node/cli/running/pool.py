@@ -193,13 +193,12 @@ def _fingerprint(bundle: bytes) -> str:
 
 
 def _as_json(outcome: Outcome) -> dict[str, Any]:
-    from comity.protocol.pooling.figure_tables import cut_dates
 
     return {
         "question": outcome.question.question,
         "version": outcome.version,
         "sites": {site: answer.state for site, answer in outcome.sites.items()},
-        "cuts": cut_dates(outcome.cuts),
+        "cuts": outcome.cut_dates,
         "columns": outcome.result.table.column_names,
         # Decimals and dates become strings, and a number that is not finite becomes null.
         "rows": msgspec.json.decode(msgspec.json.encode(outcome.result.table.to_pylist())),

@@ -76,6 +76,7 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
         assert result.success, failure(result)
         (made,) = result.asset_materializations_for_node("wards")
         assert made.metadata["comity/sites"].value == {NORTH: "answered", SOUTH: "answered"}
+        assert made.metadata["comity/cuts"].value == {NORTH: None, SOUTH: None}
         # Two pooled assets, each with its figures, and the paper.
         assert len(institute.records("home", "actuation")) == 5
         for name in ("wards", "paper"):

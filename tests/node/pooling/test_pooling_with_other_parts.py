@@ -109,6 +109,46 @@ def test_a_sealed_asset_is_offered_and_its_figures_stay_sealed(tmp_path):
         institute.comity("pool", WARDS.format("visits"), status=WAITS)
 
 
+def test_a_table_one_of_a_sealed_cut_keeps_to_lists_in_two_studies_and_after_a_restart(tmp_path):
+    def figures(asker, *options):
+        result = asker.comity("pool", "--describe", "visits", "--wait", 30, *options)
+        assert result["cuts"][NORTH] is not None
+        return {(row["column"], row["level"], row["statistic"]): row["value"] for row in result["rows"]}
+
+    def persons(asker, *options):
+        (count,) = (value for key, value in figures(asker, *options).items() if key[2] == "persons")
+        return count
+
+    with studies() as here:
+        at_home = 'sealed = ["health"]\n' + policy(
+            {"*/stays": 'health\nwithout_listed = { patient_id = "withdrawals" }', "*/**": "internal"}
+        )
+        sealed_terms = 'sealed = ["answers", "pooled"]\n' + terms("visits")
+        institute, north, _ = study(here, sealed_terms, at_home)
+        east = here.member(EAST)
+        here.found("trial", [east, north], sealed_terms)
+        for member in (institute, north, east):
+            backup(member)
+        withdraw(north, tmp_path, 1)
+        make("stays", visits(east=41, cardiology=30), home=north.home, store=tmp_path)
+        for asker, coalition in ((institute, "study"), (east, "trial")):
+            offer(north, asker, "visits", tmp_path / "stays.parquet", "--cut", "--coalition", coalition)
+        assert persons(institute, "--proof", tmp_path / "proof") == 70
+        command_line.comity("verify", tmp_path / "proof", "--roots", roots(institute))
+
+        # New rows wait in both studies, and withdrawals count at once.
+        make("stays", visits(east=41, cardiology=30, oncology=20), home=north.home, store=tmp_path)
+        north.stop()
+        here.start(north)
+        here.until_all(north, "trial")
+        assert persons(east) == 70
+        withdraw(north, tmp_path, 11)
+        assert persons(institute) == 60
+        assert "oncology" not in str(figures(east))
+        stored = files(north.home) | files(institute.home) | files(east.home)
+        assert [name for name, data in stored.items() if b"ology" in data] == []
+
+
 def test_two_studies_share_a_memory_and_learn_nothing_of_each_other():
     with studies() as here:
         institute, north, _ = study(here, terms("visits"))

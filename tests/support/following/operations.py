@@ -510,7 +510,7 @@ class Operations:
     def pool(self):
         """The institute asks about the people. Each of its groups would be one person."""
         oracle, proof = self.oracle, self.place / "people.proof"
-        self.at.comity("offer", "people")
+        self.at.comity("offer", "people", *(["--cut"] if self.done["pool"] % 2 == 0 else []))
         asking = ("pool", "--purpose", "research", "--wait", 20, "--proof", proof, "--force")
         groups = eventually(
             lambda: self.at.json(
@@ -527,6 +527,9 @@ class Operations:
         ]
         left = {row["note"] for row in self.given["people"]} - oracle.gone(self._reading("people"))
         oracle.expect(total["n"] == len(left), "persons are miscounted", "an answer", total)
+        table_one = self.at.json(*asking, "--describe", "people", member="institute")
+        is_named = "zq" in str(table_one) or b"zq@example" in proof.read_bytes()
+        oracle.expect(not is_named, "a person is let out", "a Table 1")
         self.at.comity("offer", "--withdraw", "people")
         self.done["pool"] += 1
 
