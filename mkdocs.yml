@@ -135,6 +135,8 @@ nav:
           - spec/sharing.md
           - spec/pooling.md
           - spec/invitations.md
+          - spec/steps.md
+          - spec/events.md
           - spec/rationale.md
 
 plugins:
