@@ -11,8 +11,16 @@ from starlette.responses import Response
 
 from comity.node.api.agent_tools import call_tool
 from comity.node.api.context import At, RecordId, Unsigned, id_of, json_answer, routes_for
-from comity.node.api.openapi import answer_named, list_named
-from comity.node.client.agent_forms import AgentForm
+from comity.node.client.agent_forms import (
+    AgentCredential,
+    AgentDetails,
+    AgentForm,
+    AgentSummary,
+    AssetsAnswer,
+    LineageAnswer,
+    ResultAnswer,
+    WhyAnswer,
+)
 from comity.node.client.problems import Refused
 from comity.node.client.selections import LIMIT_MAX
 from comity.node.views import agents as agent_views
@@ -21,13 +29,13 @@ routes = routes_for("agent")
 reader_routes = routes_for("reader")
 
 
-@routes.get("/agent-credentials/{key}", list_named("AgentCredential"))
+@routes.get("/agent-credentials/{key}", list[AgentCredential])
 async def credentials(at: At, key: RecordId) -> Response:
     """The credentials of an agent of this organization, by its public key."""
     return await at.answer(agent_views.credentials, at.core, id_of(key).hex())
 
 
-@routes.post("/agent-calls", answer_named("ResultAnswer", "AssetsAnswer", "WhyAnswer", "LineageAnswer"))
+@routes.post("/agent-calls", ResultAnswer | AssetsAnswer | WhyAnswer | LineageAnswer)
 async def call(at: At, form: AgentForm, request: Request) -> Response:
     """Call a tool of an agent."""
     answer: object = Refused("cancelled", "the caller has closed the connection")
@@ -49,13 +57,13 @@ async def call(at: At, form: AgentForm, request: Request) -> Response:
     return json_answer(answer)
 
 
-@reader_routes.get("/agents", list_named("AgentSummary"))
+@reader_routes.get("/agents", list[AgentSummary])
 async def agents(at: At) -> Response:
     """The agents and their delegations."""
     return await at.answer(agent_views.agents, at.core)
 
 
-@reader_routes.get("/agents/{name:path}", answer_named("AgentDetails"))
+@reader_routes.get("/agents/{name:path}", AgentDetails)
 async def agent(
     at: At,
     name: str,

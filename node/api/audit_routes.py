@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 import trio
@@ -16,8 +16,14 @@ from starlette.responses import Response
 
 from comity.attestation.authority.verification import verify
 from comity.node.api.context import In, Unsigned, id_of, json_answer, routes_for
-from comity.node.api.openapi import answer_named
-from comity.node.client.audit_forms import FETCH_S, FetchForm
+from comity.node.client.audit_forms import (
+    FETCH_S,
+    Checkpointed,
+    Fetched,
+    FetchForm,
+    MissingIntent,
+    VotesChecked,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.protocol.bodies.execution import Intent
@@ -37,9 +43,6 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
 from comity.protocol.writing.envelope import decode_record
 
-if TYPE_CHECKING:
-    from comity.node.client.audit_forms import MissingIntent, VotesChecked
-
 routes = routes_for("reader")
 Place = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 TOGETHER = 128
@@ -49,7 +52,7 @@ ON_ITS_WAY_S: Final = 10
 ASSETS_NAMED: Final = 5
 
 
-@routes.get("/members/{member}/votes", answer_named("VotesChecked"))
+@routes.get("/members/{member}/votes", VotesChecked)
 async def votes(
     at: In, member: str, since: Unsigned = 0, before: Unsigned = INT_MAX, place: Place = ""
 ) -> Response:
@@ -59,7 +62,7 @@ async def votes(
     return json_answer(await _check_votes(at.service, member, wanted))
 
 
-@routes.post("/fetches", answer_named("Fetched"))
+@routes.post("/fetches", Fetched)
 async def fetch(at: In, form: FetchForm) -> Response:
     """Fetch records from other members, with all that they depend on."""
     ids, missing = [id_of(text) for text in form.ids], 0
@@ -70,7 +73,7 @@ async def fetch(at: In, form: FetchForm) -> Response:
     return json_answer({"missing": missing})
 
 
-@routes.post("/checkpoints", answer_named("Checkpointed"))
+@routes.post("/checkpoints", Checkpointed)
 async def checkpoint(at: In) -> Response:
     """Sign a checkpoint of the node's log if it has grown, and have all witnesses cosign the newest one now."""
     asked = await at.surroundings.witnessing.refresh()

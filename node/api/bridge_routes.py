@@ -22,33 +22,48 @@ from comity.node.api.context import (
     json_answer,
     routes_for,
 )
-from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.partner_shares import shared_assets
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
-from comity.node.client.column_forms import ContactColumns
+from comity.node.client.column_forms import ComparedColumns, ContactColumns
 from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
+    CheckAnswer,
     CheckForm,
+    DiscardAnswer,
     DiscardForm,
     ExplainAnswer,
     FailureAnswer,
     FailureForm,
+    GovernanceForm,
+    PartnerAsset,
     PublishedForm,
+    ReadAnswer,
     ReadForm,
+    RefusalAnswer,
     RefusalForm,
+    StartAnswer,
     StartForm,
     StepAnswer,
     StepForm,
+    TableReadAnswer,
     TableReadForm,
     TermForm,
 )
-from comity.node.client.governance_forms import DeletionForm, ReleaseForm
+from comity.node.client.governance_forms import (
+    DeletionAnswer,
+    DeletionForm,
+    GovernedForm,
+    KeptResults,
+    OldVersion,
+    ReleaseAnswer,
+    ReleaseForm,
+)
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
-from comity.node.client.value_forms import ValuesForm
+from comity.node.client.value_forms import PermitValues, ValuesForm
 from comity.node.facts import published_assets
 from comity.node.facts.assets import asset_id
 from comity.node.facts.compared_columns import compared_columns
@@ -84,7 +99,7 @@ log = structlog.get_logger("comity.node.api")
 routes = routes_for("bridge")
 
 
-@routes.post("/steps", answer_named("StepAnswer"))
+@routes.post("/steps", StepAnswer)
 async def submit(at: At, form: StepForm) -> Response:
     """Submit a step's intent, or find it again."""
     await at.admit(form)
@@ -140,7 +155,7 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
     )
 
 
-@routes.get("/steps/{intent}", answer_named("StepAnswer"))
+@routes.get("/steps/{intent}", StepAnswer)
 async def step(
     at: At, intent: RecordId, wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = 0.0
 ) -> Response:
@@ -156,14 +171,14 @@ async def step(
     return json_answer(answer)
 
 
-@routes.get("/steps/{intent}/columns", answer_named("ComparedColumns"))
+@routes.get("/steps/{intent}/columns", ComparedColumns)
 async def columns(at: At, intent: RecordId) -> Response:
     """The classed columns of a permitted step's inputs."""
     await at.admit(id_of(intent))
     return await at.answer(compared_columns, at.core, id_of(intent))
 
 
-@routes.post("/contact-columns", answer_named("ContactColumns"))
+@routes.post("/contact-columns", ContactColumns)
 async def contact_columns(at: At, form: ContactColumns) -> Response:
     """Name the columns of an output in audit mode whose values look personal."""
     # A worker's token must cover the asset, as for a refusal.
@@ -171,34 +186,34 @@ async def contact_columns(at: At, form: ContactColumns) -> Response:
     return await at.answer(note_contact_columns, at.core, form)
 
 
-@routes.post("/returned-columns", answer_named("ReturnedColumns"))
+@routes.post("/returned-columns", ReturnedColumns)
 async def returned_columns(at: At, form: ReturnedColumns) -> Response:
     """Note the columns that a step has returned for an export."""
     await at.admit(RefusalForm("", "", [form.asset], ""))
     return await at.answer(note_returned, at.core, form)
 
 
-@routes.post("/reads", answer_named("ReadAnswer"))
+@routes.post("/reads", ReadAnswer)
 async def read(at: At, form: ReadForm) -> Response:
     """Check whether an input's bytes may be used."""
     await at.admit(form)
     return json_answer(await api_steps.read(at.service, form))
 
 
-@routes.post("/table-reads", answer_named("TableReadAnswer"))
+@routes.post("/table-reads", TableReadAnswer)
 async def table_read(at: At, form: TableReadForm) -> Response:
     """The governed assets in a table that a step has not declared."""
     return await at.answer(undeclared_assets, at.core, form)
 
 
-@routes.post("/starts", answer_named("StartAnswer"))
+@routes.post("/starts", StartAnswer)
 async def start(at: At, form: StartForm) -> Response:
     """Begin the work on one output."""
     await at.admit(form)
     return await at.answer(lambda: sealing_keys.start(at.core, at.surroundings.home, form, at.sent_since()))
 
 
-@routes.post("/actuations", answer_named("ActuationAnswer"))
+@routes.post("/actuations", ActuationAnswer)
 async def actuate(at: At, form: ActuationForm) -> Response:
     """Record a result."""
     await at.admit(form)
@@ -234,7 +249,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
     return answer
 
 
-@routes.post("/failures", answer_named("FailureAnswer"))
+@routes.post("/failures", FailureAnswer)
 async def failure(at: At, form: FailureForm) -> Response:
     """Say that work has failed."""
     await at.admit(form)
@@ -243,42 +258,42 @@ async def failure(at: At, form: FailureForm) -> Response:
     return await at.answer(lineage_outbox.note_failure, at.core, form)
 
 
-@routes.post("/discards", answer_named("DiscardAnswer"))
+@routes.post("/discards", DiscardAnswer)
 async def discard(at: At, form: DiscardForm) -> Response:
     """Record a staged result that is not committed."""
     await at.admit(form)
     return await at.answer(actuations.discard, at.core, form, repeats=at.repeats_s is not None)
 
 
-@routes.post("/refusals", answer_named("RefusalAnswer"))
+@routes.post("/refusals", RefusalAnswer)
 async def refusal(at: At, form: RefusalForm) -> Response:
     """Say why the bridge has refused a step."""
     await at.admit(form)
     return await at.answer(reported_refusals.note_everywhere, at.core, form, at.sent_since())
 
 
-@routes.post("/publications", answer_named("GovernanceForm"))
+@routes.post("/publications", GovernanceForm)
 async def publication(at: At, form: PublishedForm) -> Response:
     """Record that partners get a copy of a version."""
     await at.admit(form)
     return await at.answer(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
 
 
-@routes.post("/releases", answer_named("ReleaseAnswer"))
+@routes.post("/releases", ReleaseAnswer)
 async def release(at: At, form: ReleaseForm) -> Response:
     """Check whether a member may get a copy of a version."""
     await at.admit(form)
     return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
 
 
-@routes.get("/kept-results", list_named("KeptResults"))
+@routes.get("/kept-results", list[KeptResults])
 async def kept_results(at: At) -> Response:
     """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
     results = await in_turns(at.service, copies.all_results_to_keep(at.core))
     return json_answer([kept for kept in results if at.worker is None or at.worker.covers(kept.asset)])
 
 
-@routes.get("/out-of-date", list_named("OldVersion"))
+@routes.get("/out-of-date", list[OldVersion])
 async def old(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
     """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
     while page := await in_turns(at.service, out_of_date_versions.old_versions(at.core, place, after)):
@@ -288,7 +303,7 @@ async def old(at: At, place: Literal["exchange", "store"] = "store", after: str 
     return json_answer([])
 
 
-@routes.post("/deletions", answer_named("DeletionAnswer"))
+@routes.post("/deletions", DeletionAnswer)
 async def deletion(at: At, form: DeletionForm) -> Response:
     """Record that a store has no file left of a version that is out of date."""
     if at.worker is not None and form.place == "store":
@@ -299,7 +314,7 @@ async def deletion(at: At, form: DeletionForm) -> Response:
     return await at.answer(out_of_date_versions.record_deletion, at.core, form)
 
 
-@routes.post("/explanations", answer_named("ExplainAnswer"))
+@routes.post("/explanations", ExplainAnswer)
 async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided, without asking."""
     await at.admit(form)
@@ -313,14 +328,14 @@ async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
     return await at.answer(explained)
 
 
-@routes.get("/governed-assets", answer_named("GovernedForm"))
+@routes.get("/governed-assets", GovernedForm)
 async def governed_assets(at: At) -> Response:
     """The assets that signed policy covers, and those in audit mode. A change of audit mode is signed first."""
     await at.service.call(follow_audit_mode, at.core)
     return await at.answer(node_state.governed_form, at.core)
 
 
-@routes.get("/partner-assets", list_named("PartnerAsset"))
+@routes.get("/partner-assets", list[PartnerAsset])
 async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
     """The assets that partners publish or share. With `out_of_date`, also those whose newest version is out of date."""
     home, listed = at.surroundings.home, set[str]()
@@ -336,14 +351,14 @@ async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
     return answer
 
 
-@routes.post("/checks", answer_named("CheckAnswer"))
+@routes.post("/checks", CheckAnswer)
 async def check(at: At, form: CheckForm) -> Response:
     """Record the result of a check on a version."""
     await at.admit(form)
     return await at.answer(lambda: verifications.record_check_everywhere(at.core, form, at.sent_since()))
 
 
-@routes.post("/values", answer_named("PermitValues"))
+@routes.post("/values", PermitValues)
 async def values(at: At, form: ValuesForm) -> Response:
     """The keys and lists that the obligations of a permit name."""
     intent = id_in_form(form.intent, "intent")

@@ -5,27 +5,26 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from comity.node.api.context import In, routes_for
-from comity.node.api.openapi import list_named
-from comity.node.client.code_forms import CodeForm
+from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
 from comity.node.views.checkout_code import keep_code, look_at_code, statements_listed
 
 routes = routes_for("reader")
 operator_routes = routes_for("operator")
 
 
-@routes.get("/code/statements", list_named("CodeStatement"))
+@routes.get("/code/statements", list[CodeStatement])
 async def code_statements(at: In) -> Response:
     """The newest 1,000 statements about authors and reviews of code."""
     return await at.answer(statements_listed, at.core)
 
 
-@routes.post("/code", list_named("CodeLook"))
+@routes.post("/code", list[CodeLook])
 async def code(at: In, form: CodeForm) -> Response:
     """The authors and reviews of some code, and the files that changed since its last review."""
     return await at.answer(look_at_code, at.core, form)
 
 
-@operator_routes.post("/code/files", list_named("CodeLook"))
+@operator_routes.post("/code/files", list[CodeLook])
 async def code_files(at: In, form: CodeForm) -> Response:
     """Keep the lists of files of a reviewed checkout, so that later answers can name changes."""
     return await at.answer(keep_code, at.core, form)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Annotated, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, ParamSpec, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -16,7 +16,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.node.agents.runners import Runners
-from comity.node.api.openapi import answer_named
 from comity.node.api.operations import FromRequest, Operations
 from comity.node.api.request_coalition import core_knowing, core_named
 from comity.node.api.share_service import ShareService
@@ -25,7 +24,7 @@ from comity.node.api.unpublished_rules import ProjectRules
 from comity.node.api.worker_scope import require_within
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
-from comity.node.client.problems import Problem, Refused, id_in_form
+from comity.node.client.problems import Refused, id_in_form
 from comity.node.coalition.invitations import Invitations
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
@@ -67,9 +66,6 @@ ADMITTED: Final[Mapping[Visitor, tuple[str, ...]]] = {
     "operator": ("operator",),
 }
 """By role of a route: the roles of the tokens that may use it. An operator may also look."""
-_PROBLEMS: Final[Mapping[int, Any]] = dict.fromkeys(
-    (401, 403, 404, 409, 413, 422, 500, 503), answer_named(Problem.__name__)[200]
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +236,7 @@ def routes_for(visitor: Visitor, prefix: str = "/v1") -> Operations:
         if role not in roles:
             raise Refused("role_forbidden", f"this is for {' and '.join(roles)}, not for {role}", 403)
 
-    return Operations(prefix, check, visitor, _PROBLEMS)
+    return Operations(prefix, check, visitor)
 
 
 def json_answer(value: object) -> Response:

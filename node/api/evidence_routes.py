@@ -6,7 +6,6 @@ from starlette.responses import Response
 
 from comity.node.api.challenge_requests import challenges_of, recent_challenges
 from comity.node.api.context import At, json_answer, routes_for
-from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.crossings import together
@@ -19,7 +18,7 @@ from comity.protocol.exchange.frames import AskChallengeFrame
 routes = routes_for("bridge")
 
 
-@routes.post("/challenges", list_named("Challenged"))
+@routes.post("/challenges", list[Challenged])
 async def challenges(at: At, form: ChallengesForm) -> Response:
     """Challenges for the evidence of a step."""
     intent = id_in_form(form.intent, "intent")
@@ -41,7 +40,7 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
     return json_answer(answers)
 
 
-@routes.post("/evidence", answer_named("EvidenceAnswer"))
+@routes.post("/evidence", EvidenceAnswer)
 async def give(at: At, form: EvidenceForm) -> Response:
     """Give an intent new evidence."""
     intent = id_in_form(form.intent, "intent")

@@ -8,10 +8,11 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from comity.node.api.context import At, In, Tier, id_of, json_answer, routes_for
-from comity.node.api.openapi import answer_named
 from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
+from comity.node.client.governance_answers import EpochProposal, OpenedInvitation
 from comity.node.client.governance_forms import (
+    DecisionTrialAnswer,
     DecisionTrialForm,
     DeclineForm,
     InvitationForm,
@@ -26,7 +27,7 @@ trials = routes_for("reader")
 proposals = routes_for("operator")
 
 
-@trials.post("/policy-trials/explanations", answer_named("ExplainAnswer"))
+@trials.post("/policy-trials/explanations", ExplainAnswer)
 async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Response:
     """Explain what would be decided under a draft of policies."""
     await prepare(at.service, with_possible_inputs(form.step))
@@ -40,25 +41,25 @@ async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Resp
     return await at.answer(explained)
 
 
-@trials.post("/policy-trials/decisions", answer_named("DecisionTrialAnswer"))
+@trials.post("/policy-trials/decisions", DecisionTrialAnswer)
 async def decisions(at: In, form: DecisionTrialForm) -> Response:
     """Judge past decisions again, under a draft of policies."""
     return await at.answer(try_decisions, at.core, form)
 
 
-@proposals.post("/proposals", answer_named("EpochProposal"))
+@proposals.post("/proposals", EpochProposal)
 async def propose(at: In, form: ProposalForm) -> Response:
     """Propose the next configuration version (epoch), or submit more signatures for it."""
     return await at.answer(proposing.propose, at.core, form)
 
 
-@proposals.post("/proposals/withdrawals", answer_named("EpochProposal"))
+@proposals.post("/proposals/withdrawals", EpochProposal)
 async def withdraw(at: In, form: DeclineForm) -> Response:
     """Withdraw a proposed configuration version, or decline another member's proposal."""
     return await at.answer(proposing.withdraw, at.core, id_of(form.draft), form.reason)
 
 
-@proposals.post("/invitations", answer_named("OpenedInvitation"))
+@proposals.post("/invitations", OpenedInvitation)
 async def invite(at: At, form: InvitationForm) -> Response:
     """Let the holder of a code reach this node, for `comity coalition invite`."""
     return json_answer(await at.surroundings.invitations.open(id_of(form.key), form.until, form.coalition))

@@ -10,7 +10,6 @@ from typing import Final
 from starlette.responses import Response
 
 from comity.node.api.context import At, json_answer, routes_for
-from comity.node.api.openapi import answer_named
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
 from comity.node.client.problems import Refused, id_in_form
@@ -32,7 +31,7 @@ routes = routes_for("bridge")
 reader_routes = routes_for("reader")
 
 
-@routes.post("/keys", answer_named("KeysAnswer"))
+@routes.post("/keys", KeysAnswer)
 async def input_keys(at: At, form: KeysForm) -> Response:
     """The keys of sealed inputs, from their writers."""
     # A worker gets keys under its own intents, and checks only versions that it could copy.
@@ -75,7 +74,7 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
     raise Refused("key_refused", f"{writer} gives no key: {visible(problem.detail or problem.code)}")
 
 
-@reader_routes.post("/sealed-versions", answer_named("SealedVersions"))
+@reader_routes.post("/sealed-versions", SealedVersions)
 async def sealed_versions(at: At, form: SealedVersions) -> Response:
     """Those of some versions of this organization that a policy seals."""
 

@@ -8,12 +8,12 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api.context import At, RequestContext, json_answer, routes_for
-from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.api.step_requests import defaults_of, prepare, wait
 from comity.node.api.worker_scope import is_within
 from comity.node.client.forms import StepAnswer
 from comity.node.client.launch_forms import (
     RUNS_ASKED_MAX,
+    EndedRunAnswer,
     EndedRunForm,
     LaunchAnswer,
     LaunchForm,
@@ -30,7 +30,7 @@ from comity.node.intents.runs import held_run_updates, launches
 routes = routes_for("bridge")
 
 
-@routes.post("/launches", answer_named("LaunchAnswer"))
+@routes.post("/launches", LaunchAnswer)
 async def launch(at: At, form: LaunchForm) -> Response:
     """Ask for the steps of a run before it is launched."""
     await at.admit(form)
@@ -65,7 +65,7 @@ async def launch(at: At, form: LaunchForm) -> Response:
     return json_answer(LaunchAnswer(decided, later, held_already))
 
 
-@routes.post("/launches/standings", list_named("RunStanding"))
+@routes.post("/launches/standings", list[RunStanding])
 async def standings(at: At, form: StandingsForm) -> Response:
     """The state of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
@@ -73,15 +73,13 @@ async def standings(at: At, form: StandingsForm) -> Response:
     return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
 
 
-@routes.get(
-    "/launches/held", {200: content_of("application/json", {"type": "array", "items": {"type": "string"}})}
-)
+@routes.get("/launches/held", list[str])
 async def held(at: At) -> Response:
     """The runs that the node remembers as held."""
     return await at.answer(_held_runs_by_last_poll, at)
 
 
-@routes.post("/launches/ended", answer_named("EndedRunAnswer"))
+@routes.post("/launches/ended", EndedRunAnswer)
 async def ended(at: At, form: EndedRunForm) -> Response:
     """End a held run, and withdraw its intents that no other run waits for."""
     await at.admit(form)

@@ -7,20 +7,21 @@ source of its form or answer.
 from __future__ import annotations
 
 import ast
-import importlib
 import inspect
 import re
 from collections.abc import Iterable, Mapping
 from functools import cache
 from http import HTTPStatus
+from importlib.resources import files
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
 from comity.node.api.access import BODY_BYTES_MAX
-from comity.node.api.operations import Operation, Parameters
+from comity.node.api.operations import Content, Operation, Parameters
 from comity.node.client.coalition_choice import COALITION
+from comity.node.client.problems import Problem
 from comity.node.client.selections import LEFT_OUT, NEXT
 
 CONVENTIONS: Final = f"""\
@@ -44,62 +45,23 @@ ROLES_SAID: Final[Mapping[str, str]] = {
 }
 """By the tag of an operation."""
 _SCHEME: Final = "token"
-_TYPES: Final = tuple(
-    f"comity.node.client.{subject}"
-    for subject in (
-        "forms",
-        "governance_forms",
-        "launch_forms",
-        "problems",
-        "answers",
-        "governance_answers",
-        "reason_answers",
-        "version_answers",
-        "agent_forms",
-        "audit_forms",
-        "pool_forms",
-        "value_forms",
-        "column_forms",
-        "ending_forms",
-        "export_forms",
-        "evidence_forms",
-        "subject_forms",
-        "code_forms",
-        "look_forms",
-        "key_forms",
-        "share_forms",
-    )
-)
-"""The modules with the types of requests and answers."""
+_PROBLEM_STATUSES: Final = (401, 403, 404, 409, 413, 422, 500, 503)
 _SCHEMAS: Final = "#/components/schemas/"
-
-
-def answer_named(*names: str) -> dict[int, dict[str, Any]]:
-    """The response of an operation: one or more types of the modules in `_TYPES`, by name."""
-    schemas: list[dict[str, Any]] = [{"$ref": f"{_SCHEMAS}{name}"} for name in names]
-    return {200: content_of("application/json", schemas[0] if len(schemas) == 1 else {"anyOf": schemas})}
-
-
-def list_named(name: str) -> dict[int, dict[str, Any]]:
-    """The response of an operation that answers with a list."""
-    return {200: content_of("application/json", {"type": "array", "items": {"$ref": f"{_SCHEMAS}{name}"}})}
-
-
-def content_of(media_type: str, schema: Mapping[str, Any]) -> dict[str, Any]:
-    return {"content": {media_type: {"schema": schema}}}
 
 
 def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[str, Any]:
     """The OpenAPI document of some operations. `info` has the title and the version."""
     paths: dict[str, dict[str, Any]] = {}
     forms: list[type] = []
+    answers: set[type] = set()
     for operation in operations:
         path = operation.route.path_format
-        paths.setdefault(path, {})[operation.method.lower()] = _operation_entry(operation, path)
+        paths.setdefault(path, {})[operation.method.lower()] = _operation_entry(operation, path, answers)
         if operation.parameters.form is not None:
             forms.append(operation.parameters.form[1])
-    named = set(re.findall(rf"'{_SCHEMAS}(\w+)'", str(paths)))
-    schemas = _schemas(forms) | answer_schemas(named - {form.__name__ for form in forms})
+    schemas = schemas_of(forms) | schemas_of(
+        sorted(answers.difference(forms), key=lambda kind: kind.__name__)
+    )
     _describe_fields(schemas)
     return {
         "openapi": "3.1.0",
@@ -114,7 +76,12 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
     }
 
 
-def _operation_entry(operation: Operation, path: str) -> dict[str, Any]:
+def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dict[str, Any]:
+    """Describe an operation, and add the types that its responses name to `answers`."""
+    responses = {200: _content(operation.answers_with, answers)}
+    if operation.headers:
+        responses[200]["headers"] = operation.headers
+    responses |= dict.fromkeys(_PROBLEM_STATUSES, _content(Problem, answers))
     name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
     entry: dict[str, Any] = {
         "tags": [operation.tag],
@@ -122,20 +89,37 @@ def _operation_entry(operation: Operation, path: str) -> dict[str, Any]:
         "operationId": f"{name}_{operation.method.lower()}",
         "responses": {
             str(status): {"description": HTTPStatus(status).phrase, **response}
-            for status, response in operation.responses.items()
+            for status, response in responses.items()
         },
     }
     if parameters := [*_parameters(operation.parameters)]:
         entry["parameters"] = parameters
     if operation.parameters.form is not None:
-        reference = {"$ref": f"{_SCHEMAS}{operation.parameters.form[1].__name__}"}
-        entry["requestBody"] = {"required": True, **content_of("application/json", reference)}
+        entry["requestBody"] = {"required": True, **_content(operation.parameters.form[1], set())}
     return entry
+
+
+def _content(kind: Any, named: set[type]) -> dict[str, Any]:
+    content = kind if isinstance(kind, Content) else Content("application/json", _schema(kind, named))
+    return {"content": {content.media_type: {"schema": content.schema} if content.schema else {}}}
+
+
+def _schema(kind: Any, named: set[type]) -> dict[str, Any]:
+    """The schema of a type, which only refers to forms and answers. These are added to `named`."""
+    parts = [_schema(part, named) for part in get_args(kind)]
+    if get_origin(kind) is list:
+        return {"type": "array", "items": parts[0]}
+    if parts:
+        return {"anyOf": parts}
+    if kind is str:
+        return {"type": "string"}
+    named.add(kind)
+    return {"$ref": f"{_SCHEMAS}{kind.__name__}"}
 
 
 def _parameters(parameters: Parameters) -> Iterable[dict[str, Any]]:
     for place, form in (("path", parameters.path), ("query", parameters.query)):
-        (schema,) = _schemas([form]).values()
+        (schema,) = schemas_of([form]).values()
         for name, value in schema["properties"].items():
             description = {"description": value.pop("description")} if "description" in value else {}
             required = name in schema["required"]
@@ -144,13 +128,8 @@ def _parameters(parameters: Parameters) -> Iterable[dict[str, Any]]:
         yield from _parameters(nested)
 
 
-def answer_schemas(names: Iterable[str]) -> dict[str, Any]:
+def schemas_of(types: Iterable[Any]) -> dict[str, Any]:
     """The JSON schemas of forms and answers, and of the types that they name."""
-    known = {name: kind for module in _TYPES for name, kind in vars(importlib.import_module(module)).items()}
-    return _schemas([known[name] for name in sorted(names)])
-
-
-def _schemas(types: Iterable[Any]) -> dict[str, Any]:
     return msgspec.json.schema_components(types, ref_template=f"{_SCHEMAS}{{name}}")[1]
 
 
@@ -164,24 +143,19 @@ def _describe_fields(schemas: Mapping[str, Any]) -> None:
 
 @cache
 def field_words() -> Mapping[str, Mapping[str, str]]:
-    """By form or answer: the words for each field. Fields of base classes come first."""
-    by_form: dict[str, dict[str, str]] = {}
-    for module in _TYPES:
-        try:
-            source = inspect.getsource(importlib.import_module(module))
-        except OSError:  # Only compiled files are installed. The document then lacks these words.
-            continue
-        for form in ast.parse(source).body:
-            if isinstance(form, ast.ClassDef):
-                fields = by_form[form.name] = {}
-                for base in form.bases:
-                    fields |= by_form.get(base.id, {}) if isinstance(base, ast.Name) else {}
-                fields |= _field_docstrings(form)
-    return by_form
+    """By form or answer: the words for each field. It is empty if only compiled files are installed."""
+    sources = (file for file in files("comity.node.client").iterdir() if file.name.endswith(".py"))
+    statements = (statement for file in sources for statement in ast.parse(file.read_bytes()).body)
+    forms = {form.name: form for form in statements if isinstance(form, ast.ClassDef)}
+    return {name: _field_docstrings(form, forms) for name, form in forms.items()}
 
 
-def _field_docstrings(form: ast.ClassDef) -> dict[str, str]:
+def _field_docstrings(form: ast.ClassDef, forms: Mapping[str, ast.ClassDef]) -> dict[str, str]:
+    """Fields of base classes come first."""
     by_field: dict[str, str] = {}
+    for base in map(ast.unparse, form.bases):
+        if base in forms:
+            by_field |= _field_docstrings(forms[base], forms)
     for stated, after in pairwise(form.body):
         match stated, after:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):

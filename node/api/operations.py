@@ -21,7 +21,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, is_dataclass
 from functools import cached_property, partial
-from typing import Any, Final, TypeAlias, TypeVar, cast, get_type_hints
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, get_type_hints
 
 import msgspec
 from starlette.requests import Request
@@ -43,6 +43,13 @@ class FromRequest:
     """Marks a parameter that a function makes from the request."""
 
     by: Function
+
+
+class Content(NamedTuple):
+    """The media type of a body, and its schema if it has one."""
+
+    media_type: str
+    schema: Mapping[str, Any] | None = None
 
 
 class Parameters:
@@ -120,14 +127,16 @@ class Operation:
 
     Attributes:
         check: refuses requests before their parameters are read.
-        responses: the answers by status, for the OpenAPI document. Likewise `tag`, which names a role.
+        answers_with: the type of the answer in JSON, or another `Content`. It is for the OpenAPI document, as are the
+            answer's `headers` and `tag`, which names a role.
     """
 
     method: str
     path: str
     function: Function
     check: Callable[[Request], None] | None = None
-    responses: Mapping[int, Any] = field(default_factory=dict[int, Any])
+    answers_with: object = None
+    headers: object = None
     tag: str = ""
 
     @cached_property
@@ -150,21 +159,25 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Operations:
-    """Operations with a common beginning of the path, check, tag, and responses. Its decorators add functions."""
+    """Operations with a common beginning of the path, check and tag. Its decorators add functions."""
 
     prefix: str = ""
     check: Callable[[Request], None] | None = None
     tag: str = ""
-    responses: Mapping[int, Any] = field(default_factory=dict[int, Any])
     listed: list[Operation] = field(default_factory=list[Operation])
 
-    def get(self, path: str, responses: Mapping[int, Any] | None = None) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add, "GET", path, responses or {})
+    def get(
+        self, path: str, answers_with: object = None, headers: object = None
+    ) -> Callable[[FunctionT], FunctionT]:
+        return partial(self._add, "GET", path, answers_with, headers)
 
-    def post(self, path: str, responses: Mapping[int, Any] | None = None) -> Callable[[FunctionT], FunctionT]:
-        return partial(self._add, "POST", path, responses or {})
+    def post(self, path: str, answers_with: object = None) -> Callable[[FunctionT], FunctionT]:
+        return partial(self._add, "POST", path, answers_with, None)
 
-    def _add(self, method: str, path: str, responses: Mapping[int, Any], function: FunctionT) -> FunctionT:
-        described = {**responses, **self.responses}
-        self.listed.append(Operation(method, self.prefix + path, function, self.check, described, self.tag))
+    def _add(
+        self, method: str, path: str, answers_with: object, headers: object, function: FunctionT
+    ) -> FunctionT:
+        self.listed.append(
+            Operation(method, self.prefix + path, function, self.check, answers_with, headers, self.tag)
+        )
         return function

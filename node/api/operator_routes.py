@@ -10,12 +10,13 @@ from starlette.responses import Response
 
 from comity.node.agents.result_rows import look
 from comity.node.api.context import At, In, RequestContext, Unsigned, id_of, json_answer, routes_for
-from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.forms import VerificationForm, WithdrawalForm
-from comity.node.client.look_forms import LookForm
+from comity.node.client.forms import VerificationAnswer, VerificationForm, WithdrawalAnswer, WithdrawalForm
+from comity.node.client.governance_answers import TakenRecord
+from comity.node.client.look_forms import LookForm, LookPart
 from comity.node.client.problems import Refused
+from comity.node.client.version_answers import WithheldPage
 from comity.node.intents.deciding import filing as steps
 from comity.node.intents.submitted_records import submit_record
 from comity.node.intents.work import verifications
@@ -33,7 +34,7 @@ class RecordForm:
     record: str
 
 
-@routes.post("/records", answer_named("TakenRecord"))
+@routes.post("/records", TakenRecord)
 async def submit(at: At, form: RecordForm) -> Response:
     """Submit a signed record, such as an approval, a credential or a revocation."""
     try:
@@ -53,7 +54,7 @@ async def _context_for_record(at: RequestContext, data: bytes) -> RequestContext
         return at
 
 
-@routes.post("/looks", list_named("LookPart"))
+@routes.post("/looks", list[LookPart])
 async def looks(at: In, form: LookForm) -> Response:
     """Show the rows of a result to a person who may approve it, and record the look."""
     answer = json_answer(await look(at.service, at.surroundings.runners, form))
@@ -61,21 +62,21 @@ async def looks(at: In, form: LookForm) -> Response:
     return answer
 
 
-@routes.get("/withheld", answer_named("WithheldPage"))
+@routes.get("/withheld", WithheldPage)
 async def withheld(at: In, asset: str = "", skip: Unsigned = 0) -> Response:
     """The rows that obligations left out of this organization's tables, and their values."""
     days = at.surroundings.config.withheld_days
     return await at.answer(withheld_page, at.core, days, asset, skip)
 
 
-@routes.post("/intents/withdrawals", answer_named("WithdrawalAnswer"))
+@routes.post("/intents/withdrawals", WithdrawalAnswer)
 async def withdraw(at: At, form: WithdrawalForm) -> Response:
     """Withdraw an undecided intent."""
     at = await at.about(form.record)
     return await at.answer(steps.withdraw, at.core, id_of(form.record))
 
 
-@routes.post("/verifications", answer_named("VerificationAnswer"))
+@routes.post("/verifications", VerificationAnswer)
 async def verify(at: At, form: VerificationForm, request: Request) -> Response:
     """Report for this organization what was found in a version."""
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
@@ -87,7 +88,7 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
     return await at.answer(verifications.verify_version, at.core, form)
 
 
-@routes.post("/verifications/withdrawals", answer_named("WithdrawalAnswer"))
+@routes.post("/verifications/withdrawals", WithdrawalAnswer)
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
     """Withdraw a report of this node about a version."""
     at = await at.about(form.record)

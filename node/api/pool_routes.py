@@ -19,24 +19,26 @@ from comity.node.api.context import (
     json_answer,
     routes_for,
 )
-from comity.node.api.openapi import answer_named, list_named
 from comity.node.api.step_requests import defaults_of
 from comity.node.client.coalition_choice import COALITION, UNDECIDED
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.pool_forms import (
     CollectForm,
     OfferChange,
+    OfferedTable,
     OfferForm,
     OwnOffer,
     PooledAnswer,
     PooledForm,
     QuestionEntry,
     QuestionForm,
+    SiteAnswer,
 )
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.pooling import asking, showing
 from comity.node.pooling.offers import standing_offers
+from comity.protocol.pooling.figure_tables import FigureTable
 
 routes = routes_for("bridge")
 operator_routes = routes_for("operator")
@@ -76,14 +78,14 @@ async def _context_for_table(
     return at.of(await at.service.call(having, await _named_or_all_cores(at, request)))
 
 
-@routes.get("/offered-tables", list_named("OfferedTable"))
+@routes.get("/offered-tables", list[OfferedTable])
 async def offered_tables(at: At, request: Request) -> Response:
     """The tables for pooled queries, with their terms and offers."""
     cores = await _named_or_all_cores(at, request)
     return await at.answer(lambda: [table for core in cores for table in showing.offered_tables(core)])
 
 
-@routes.post("/questions", answer_named("QuestionEntry"))
+@routes.post("/questions", QuestionEntry)
 async def ask(at: At, form: QuestionForm, request: Request) -> Response:
     """Sign a question for the sites. Each site compiles the SQL itself."""
     await at.admit(form)
@@ -93,7 +95,7 @@ async def ask(at: At, form: QuestionForm, request: Request) -> Response:
     )
 
 
-@routes.post("/site-answers", answer_named("SiteAnswer"))
+@routes.post("/site-answers", SiteAnswer)
 async def collect(at: At, form: CollectForm) -> Response:
     """Ask a site for its answer to a question."""
     at = at.of(await at.service.call(at.core.coalitions.holder, id_of(form.question), at.core))
@@ -104,7 +106,7 @@ async def collect(at: At, form: CollectForm) -> Response:
     return json_answer(await asking.collect(at.service, at.surroundings.site, question, form))
 
 
-@routes.post("/pooled", answer_named("PooledAnswer"))
+@routes.post("/pooled", PooledAnswer)
 async def pooled(at: At, form: PooledForm) -> Response:
     """Keep pooled figures, and get the records for their proof."""
     await at.admit(ReleaseForm(form.version, ""))
@@ -115,21 +117,21 @@ async def pooled(at: At, form: PooledForm) -> Response:
     return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, version)))
 
 
-@operator_routes.post("/offers", answer_named("OwnOffer"))
+@operator_routes.post("/offers", OwnOffer)
 async def offer(at: At, form: OfferForm, request: Request) -> Response:
     """Offer a table, if it fits the terms."""
     at = await _context_for_table(at, request, form.table)
     return json_answer(await at.surroundings.site.offer(at.service, form))
 
 
-@operator_routes.post("/offer-changes", answer_named("OwnOffer"))
+@operator_routes.post("/offer-changes", OwnOffer)
 async def change_offer(at: At, form: OfferChange, request: Request) -> Response:
     """Withdraw an offer, or accept the loss of its memory."""
     at = await _context_for_table(at, request, form.table, or_offer=True)
     return json_answer(await at.surroundings.site.change(at.service, form))
 
 
-@operator_routes.get("/offers", list_named("OwnOffer"))
+@operator_routes.get("/offers", list[OwnOffer])
 async def own_offers(at: At, request: Request) -> Response:
     """The offers of this organization. The node compares each table with its terms again."""
     site, entries = at.surroundings.site, list[OwnOffer]()
@@ -140,7 +142,7 @@ async def own_offers(at: At, request: Request) -> Response:
     return json_answer(entries)
 
 
-@operator_routes.get("/questions", list_named("QuestionEntry"))
+@operator_routes.get("/questions", list[QuestionEntry])
 async def questions(
     at: At, request: Request, limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 50, beginning: str = ""
 ) -> Response:
@@ -152,7 +154,7 @@ async def questions(
     return json_answer(sorted(entries, key=lambda entry: -entry.at)[:limit])
 
 
-@operator_routes.get("/figures/{version}", answer_named("FigureTable"))
+@operator_routes.get("/figures/{version}", FigureTable)
 async def figures(at: At, version: RecordId) -> Response:
     """The figures that this organization has pooled, or those of an own answer that has left."""
     return await at.answer(showing.figures_of, at.core, at.surroundings.home, id_of(version))

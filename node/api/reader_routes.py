@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from prometheus_client import CONTENT_TYPE_LATEST
@@ -27,9 +27,35 @@ from comity.node.api.context import (
     routes_for,
 )
 from comity.node.api.metrics_routes import PATH
-from comity.node.api.openapi import answer_named, content_of, list_named
-from comity.node.api.operations import FromRequest
+from comity.node.api.operations import Content, FromRequest
+from comity.node.client.answers import (
+    DecisionDetails,
+    DecisionSummary,
+    IntentDetails,
+    IntentSummary,
+    NodeStatus,
+    WaitingIntent,
+)
+from comity.node.client.ending_forms import Ending
+from comity.node.client.export_forms import Exports
+from comity.node.client.governance_answers import (
+    Coalition,
+    CredentialEntry,
+    Departure,
+    EpochProposal,
+    NamedRecord,
+    ObservationReport,
+    OwnerPolicyEntry,
+    PageLink,
+    RecordDetails,
+    ReleaseEntry,
+    RevocationEntry,
+    TransitionEntry,
+)
+from comity.node.client.look_forms import ResultDetails
+from comity.node.client.reason_answers import DecisionWorkings, Reasons
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
+from comity.node.client.version_answers import AssetsMade, AssetUses, Lineage, PartitionList, VersionReports
 from comity.node.coalition import proposing
 from comity.node.coalition.endings import own_endings
 from comity.node.core.agent_sql import statement_shown
@@ -53,15 +79,11 @@ from comity.node.views.why import why
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import DIGEST_BYTES
 
-if TYPE_CHECKING:
-    from comity.node.client.governance_answers import PageLink
-    from comity.node.client.reason_answers import DecisionWorkings
-
 routes = routes_for("reader")
 metrics_routes = routes_for("reader", prefix="")
 
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
-_HEADERS: Final = {
+_PAGE_HEADERS: Final = {
     NEXT: {
         "description": "Set if the answer leaves entries out: the value of `before` for the next page.",
         "schema": {"type": "string"},
@@ -72,11 +94,6 @@ _HEADERS: Final = {
         "schema": {"type": "integer"},
     },
 }
-
-
-def _page_named(name: str) -> dict[int, dict[str, Any]]:
-    """The response of a route that answers with one page of a list."""
-    return {200: list_named(name)[200] | {"headers": _HEADERS}}
 
 
 def _doc(text: str) -> msgspec.Meta:
@@ -118,38 +135,38 @@ async def _page_answer(
     return answer
 
 
-@routes.get("/status", answer_named("NodeStatus"))
+@routes.get("/status", NodeStatus)
 async def status(at: In) -> Response:
     """The state of the node and its connections."""
     connected, seen = at.service.connected(), at.surroundings.seen()
     return await at.answer(status_with_health, at.core, connected, at.surroundings.listens(), seen)
 
 
-@routes.get("/coalition", answer_named("Coalition"))
+@routes.get("/coalition", Coalition)
 async def coalition(at: In) -> Response:
     """The members of the coalition and its rules."""
     return await at.answer(views.coalition, at.core, at.surroundings.addresses())
 
 
-@routes.get("/credentials", _page_named("CredentialEntry"))
+@routes.get("/credentials", list[CredentialEntry], _PAGE_HEADERS)
 async def credentials(at: In, chosen: SelectionParameter) -> Response:
     """The credentials that this node holds."""
     return await _page_answer(at, api_listings.credentials, chosen)
 
 
-@routes.get("/revocations", _page_named("RevocationEntry"))
+@routes.get("/revocations", list[RevocationEntry], _PAGE_HEADERS)
 async def taken_back(at: In, chosen: SelectionParameter) -> Response:
     """The newest revocations, and which members have acknowledged them."""
     return await _page_answer(at, api_listings.revocations, chosen)
 
 
-@routes.get("/intents", _page_named("IntentSummary"))
+@routes.get("/intents", list[IntentSummary], _PAGE_HEADERS)
 async def intents(at: In, chosen: SelectionParameter) -> Response:
     """The newest intents."""
     return await _page_answer(at, api_listings.intents, chosen)
 
 
-@routes.get("/intents/{intent}", answer_named("IntentDetails"))
+@routes.get("/intents/{intent}", IntentDetails)
 async def intent(at: In, intent: RecordId) -> Response:
     """One intent, with votes, causes and needs."""
     shown = await at.service.call(intents_and_decisions.intent, at.core, await at.held(id_of(intent)))
@@ -157,19 +174,19 @@ async def intent(at: In, intent: RecordId) -> Response:
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
 
-@routes.get("/decisions", _page_named("DecisionSummary"))
+@routes.get("/decisions", list[DecisionSummary], _PAGE_HEADERS)
 async def decisions(at: In, chosen: SelectionParameter) -> Response:
     """The newest permits and refusals."""
     return await _page_answer(at, api_listings.decisions, chosen)
 
 
-@routes.get("/decisions/{decision}", answer_named("DecisionDetails"))
+@routes.get("/decisions/{decision}", DecisionDetails)
 async def decision(at: In, decision: RecordId) -> Response:
     """One decision, or the newest decision on an intent."""
     return await at.answer(intents_and_decisions.decision, at.core, id_of(decision))
 
 
-@routes.get("/workings/{named}", answer_named("DecisionWorkings"))
+@routes.get("/workings/{named}", DecisionWorkings)
 async def workings_of(at: In, named: RecordId) -> Response:
     """The evaluation trace of one vote, or of all votes on a decision or an intent."""
     core, service, record_id = at.core, at.service, id_of(named)
@@ -185,43 +202,43 @@ async def workings_of(at: In, named: RecordId) -> Response:
     return json_answer(answer)
 
 
-@routes.get("/waiting", _page_named("WaitingIntent"))
+@routes.get("/waiting", list[WaitingIntent], _PAGE_HEADERS)
 async def waiting(at: In, chosen: SelectionParameter) -> Response:
     """Everything that waits, and what would help."""
     return await _page_answer(at, api_listings.waiting, chosen)
 
 
-@routes.get("/records/{record}", answer_named("RecordDetails"))
+@routes.get("/records/{record}", RecordDetails)
 async def record(at: In, record: RecordId) -> Response:
     """One record, decoded."""
     return await at.answer(intents_and_decisions.record, at.core, await at.held(id_of(record)))
 
 
-@routes.get("/proposals", list_named("EpochProposal"))
+@routes.get("/proposals", list[EpochProposal])
 async def proposals(at: In) -> Response:
     """The proposed configuration versions, with their signers."""
     return await at.answer(proposing.proposals, at.core)
 
 
-@routes.get("/departures/{member}", answer_named("Departure"))
+@routes.get("/departures/{member}", Departure)
 async def departures(at: In, member: str) -> Response:
     """The data, credentials and intents that are concerned if a member leaves."""
     return await at.answer(departure, at.core, member)
 
 
-@routes.get("/transitions", _page_named("TransitionEntry"))
+@routes.get("/transitions", list[TransitionEntry], _PAGE_HEADERS)
 async def transitions(at: In, chosen: SelectionParameter) -> Response:
     """Statements by which owners waive their consent right or allow a lower trust tier."""
     return await _page_answer(at, api_listings.transitions, chosen)
 
 
-@routes.get("/releases", _page_named("ReleaseEntry"))
+@routes.get("/releases", list[ReleaseEntry], _PAGE_HEADERS)
 async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
     """The agreements to copies for partners, and the copies that wait for one."""
     return await _page_answer(at, api_listings.releases, chosen)
 
 
-@routes.get("/ids/{beginning}", list_named("NamedRecord"))
+@routes.get("/ids/{beginning}", list[NamedRecord])
 async def ids(at: At, beginning: str) -> Response:
     """The records whose id begins with these digits."""
     return await at.answer(
@@ -229,7 +246,7 @@ async def ids(at: At, beginning: str) -> Response:
     )
 
 
-@routes.get("/lineage/{name:path}", answer_named("Lineage", "PartitionList"))
+@routes.get("/lineage/{name:path}", Lineage | PartitionList)
 async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str | None = None) -> Response:
     """The lineage of an asset or a version."""
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
@@ -239,7 +256,7 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
     return await at.answer(api_listings.lineage, at.core, target, chosen)
 
 
-@routes.get("/bundles/{name:path}", {200: {"content": {BUNDLE_TYPE: {}}}})
+@routes.get("/bundles/{name:path}", Content(BUNDLE_TYPE))
 async def bundle(at: In, name: str, partition: str | None = None) -> Response:
     """A bundle that anybody can verify."""
     target = await fetch_lineage(at.service, name, partition)
@@ -247,14 +264,14 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
     return Response(data, media_type=BUNDLE_TYPE)
 
 
-@routes.get("/verifications/{name:path}", answer_named("VersionReports"))
+@routes.get("/verifications/{name:path}", VersionReports)
 async def said(at: In, name: str, partition: str | None = None) -> Response:
     """The reports for and against a version."""
     target = await fetch_lineage(at.service, name, partition)
     return await at.answer(reports_on, at.core, target)
 
 
-@routes.get("/why/{name:path}", answer_named("Reasons"))
+@routes.get("/why/{name:path}", Reasons)
 async def because(at: In, name: str, column: str = "") -> Response:
     """The intents behind a run, an asset or an id, with their decisions. `column` names a column of the asset."""
     named = _whole_id(name)
@@ -266,51 +283,51 @@ async def because(at: In, name: str, column: str = "") -> Response:
     return json_answer(reasons)
 
 
-@routes.get("/uses/{name:path}", answer_named("AssetUses"))
+@routes.get("/uses/{name:path}", AssetUses)
 async def uses(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
     """The uses of an asset with their purposes, and the copies that partners got."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
 
 
-@routes.get("/results/{name:path}", answer_named("ResultDetails"))
+@routes.get("/results/{name:path}", ResultDetails)
 async def result(at: In, name: str) -> Response:
     """The facts of a version whose copies need an approval of their own."""
     return await at.answer(result_details, at.core, name)
 
 
-@routes.get("/made-from/{name:path}", answer_named("AssetsMade"))
+@routes.get("/made-from/{name:path}", AssetsMade)
 async def made_from(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
     """The assets that derive from an asset, directly or through several steps."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
 
-@routes.get("/observations", answer_named("ObservationReport"))
+@routes.get("/observations", ObservationReport)
 async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
     """The decisions that steps in audit mode would have received."""
     return await at.answer(observation_report, at.core, pattern, since)
 
 
-@routes.get("/exports", answer_named("Exports"))
+@routes.get("/exports", Exports)
 async def exports(at: In) -> Response:
     """The own exports with their kept, replaced, withheld and undecided columns."""
     return await at.answer(exports_of, at.core)
 
 
-@routes.get("/endings", list_named("Ending"))
+@routes.get("/endings", list[Ending])
 async def endings(at: In) -> Response:
     """The organization's certificates, credentials and other things that end, and have no successor."""
     return await at.answer(lambda: own_endings(at.core, for_renewal=True))
 
 
-@routes.get("/owner-policies", list_named("OwnerPolicyEntry"))
+@routes.get("/owner-policies", list[OwnerPolicyEntry])
 async def consents(at: In) -> Response:
     """The owners' policies on consent to the use of their data."""
     return await at.answer(owner_words.owner_policies, at.core)
 
 
-@routes.post("/page-links", answer_named("PageLink"))
+@routes.post("/page-links", PageLink)
 async def page_link(at: At, request: Request) -> Response:
     """A link that lets one browser into the web page, once."""
     role: PageRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
@@ -318,7 +335,7 @@ async def page_link(at: At, request: Request) -> Response:
     return json_answer(link)
 
 
-@metrics_routes.get(PATH, {200: content_of(CONTENT_TYPE_LATEST, {"type": "string"})})
+@metrics_routes.get(PATH, Content(CONTENT_TYPE_LATEST, {"type": "string"}))
 async def metrics(at: At) -> Response:
     """The metrics of the node, for Prometheus."""
     return Response(await at.surroundings.facts.text(), media_type=CONTENT_TYPE_LATEST)

@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from comity.gossip.transport import Reason, RequestError
 from comity.node.api.context import At, RecordId, RequestContext, Unsigned, id_of, json_answer, routes_for
-from comity.node.api.openapi import answer_named, content_of, list_named
+from comity.node.api.operations import Content
 from comity.node.api.request_coalition import only_core
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused, id_in_form
@@ -24,6 +24,7 @@ from comity.node.client.share_forms import (
     TRANSFER_BROKEN,
     WRITER_OFFLINE,
     FilePartAnswer,
+    PartnerFile,
     RangeForm,
     ShareForm,
     ShareState,
@@ -55,7 +56,7 @@ reader_routes = routes_for("reader")
 operator_routes = routes_for("operator")
 
 
-@operator_routes.post("/shares", list_named("ShareState"))
+@operator_routes.post("/shares", list[ShareState])
 async def change_share(at: At, request: Request, form: ShareForm) -> Response:
     """Share an asset with partners, or stop that. Unless a coalition is named, a stop holds in all of them."""
     if request.headers.get(COALITION):
@@ -103,7 +104,7 @@ async def _state_in(at: RequestContext, asset: str) -> ShareState:
     return await at.service.call(share_views.state_of, at.core, files, asset, seen)
 
 
-@reader_routes.get("/shares", list_named("ShareState"))
+@reader_routes.get("/shares", list[ShareState])
 async def list_shares(at: At) -> Response:
     """The shares in all coalitions, with the version that each recipient has fetched last."""
     cores = await at.service.call(at.core.coalitions.present)
@@ -112,7 +113,7 @@ async def list_shares(at: At) -> Response:
     )
 
 
-@routes.post("/shared-files", answer_named("FilePartAnswer"))
+@routes.post("/shared-files", FilePartAnswer)
 async def file_part(
     at: At,
     request: Request,
@@ -134,14 +135,14 @@ async def file_part(
     return json_answer(FilePartAnswer(kept=upload is not None))
 
 
-@routes.get("/steps/{intent}/files", list_named("PartnerFile"))
+@routes.get("/steps/{intent}/files", list[PartnerFile])
 async def partner_files(at: At, intent: RecordId, asset: str) -> Response:
     """The files of a partner's asset that a permitted step reads."""
     await at.admit(id_of(intent))
     return await at.answer(fetches.partner_files, at.core, id_of(intent), asset)
 
 
-@routes.post("/file-ranges", {200: content_of(BYTES, {"type": "string", "format": "binary"})})
+@routes.post("/file-ranges", Content(BYTES, {"type": "string", "format": "binary"}))
 async def fetch(at: At, form: RangeForm) -> Response:
     """A range of the files of a step's inputs, as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))

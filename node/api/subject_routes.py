@@ -9,9 +9,14 @@ import trio
 from starlette.responses import Response
 
 from comity.node.api.context import At, In, Unsigned, json_answer, routes_for
-from comity.node.api.openapi import answer_named
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
+from comity.node.client.subject_forms import (
+    IndexedPage,
+    IndexKeyAnswer,
+    IndexKeyForm,
+    IndexPartAnswer,
+    IndexPartForm,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.home import data_keys, subject_indexes
 from comity.node.intents.work.withdrawal_periods import index_salts
@@ -22,7 +27,7 @@ routes = routes_for("bridge")
 reader_routes = routes_for("reader")
 
 
-@routes.post("/subject-keys", answer_named("IndexKeyAnswer"))
+@routes.post("/subject-keys", IndexKeyAnswer)
 async def key(at: At, form: IndexKeyForm) -> Response:
     """The key for the index of subjects of one version."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
@@ -37,7 +42,7 @@ async def key(at: At, form: IndexKeyForm) -> Response:
     return await at.answer(derived)
 
 
-@routes.post("/subject-indexes", answer_named("IndexPartAnswer"))
+@routes.post("/subject-indexes", IndexPartAnswer)
 async def part(at: At, form: IndexPartForm) -> Response:
     """Keep a part of the index of subjects of one version."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
@@ -45,7 +50,7 @@ async def part(at: At, form: IndexPartForm) -> Response:
     return json_answer(IndexPartAnswer(complete))
 
 
-@reader_routes.get("/indexed-versions", answer_named("IndexedPage"))
+@reader_routes.get("/indexed-versions", IndexedPage)
 async def versions(at: In, asset: str = "", after: Unsigned = 0) -> Response:
     """The versions of this organization that have an index of subjects."""
     return await at.answer(indexed_page, at.core, asset, after)

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 from comity.protocol.exchange.frames import AnswerState
-from comity.protocol.pooling.figure_tables import FigureTable as FigureTable  # noqa: PLC0414
 from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.pooling.terms import Terms
 

@@ -2,36 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, Final, get_args
 
-from comity.node.api.openapi import answer_schemas, field_words
-from comity.node.client.answers import IntentStanding
+from comity.node.api.openapi import field_words, schemas_of
+from comity.node.client.answers import (
+    DecisionDetails,
+    IntentDetails,
+    IntentStanding,
+    IntentSummary,
+    NodeStatus,
+    WaitingIntent,
+)
+from comity.node.client.evidence_forms import EvidenceCheck
+from comity.node.client.governance_answers import ObservationReport
+from comity.node.client.reason_answers import Reasons
+from comity.node.client.subject_forms import SubjectReport
+from comity.node.client.version_answers import (
+    AdoptionReport,
+    AssetsMade,
+    AssetUses,
+    ExecReport,
+    Lineage,
+    PartitionList,
+)
 from comity.node.messages.sentences import STANDINGS
 from manual.markdown import prose, table
 
-PRINTED: Final = {
-    "why": "Reasons",
-    "why --subject": "SubjectReport",
-    "intent list": "IntentSummary",
-    "waiting": "WaitingIntent",
-    "intent show": "IntentDetails",
-    "decision show": "DecisionDetails",
-    "node status": "NodeStatus",
-    "lineage show": "Lineage",
-    "uses": "AssetUses",
-    "adopt": "AdoptionReport",
-    "exec": "ExecReport",
-    "audit-mode report": "ObservationReport",
-    "observe report": "ObservationReport",
-    "evidence check": "EvidenceCheck",
+_TYPES: Final[Mapping[str, type]] = {
+    "why": Reasons,
+    "why --subject": SubjectReport,
+    "intent list": IntentSummary,
+    "waiting": WaitingIntent,
+    "intent show": IntentDetails,
+    "decision show": DecisionDetails,
+    "node status": NodeStatus,
+    "lineage show": Lineage,
+    "uses": AssetUses,
+    "adopt": AdoptionReport,
+    "exec": ExecReport,
+    "audit-mode report": ObservationReport,
+    "observe report": ObservationReport,
+    "evidence check": EvidenceCheck,
 }
 """By command: the type of what it prints, or of each entry of the list."""
+PRINTED: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
 LISTS: Final = {"intent list": "the newest first", "waiting": "the oldest first"}
 """Commands that print a list, with its order."""
 BESIDE: Final = {
-    "lineage show": ("If the asset has several partitions and you name none", "PartitionList"),
-    "uses": ("With `--made`", "AssetsMade"),
+    "lineage show": ("If the asset has several partitions and you name none", PartitionList),
+    "uses": ("With `--made`", AssetsMade),
 }
 """Types that a command prints in another case."""
 FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
@@ -52,7 +72,7 @@ $ comity waiting --json | jq -r '.[].needs[].message'
 
 def page() -> str:
     """Return the page."""
-    schemas = answer_schemas({*PRINTED.values(), *(form for _, form in BESIDE.values())})
+    schemas = schemas_of([*_TYPES.values(), *(form for _, form in BESIDE.values())])
     standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStanding)]
     parts = [HEAD, "## States of an intent", table(("`standing`", "meaning"), standings)]
     for command, form in PRINTED.items():
@@ -76,7 +96,7 @@ def _introduction(command: str, schema: Any) -> str:
         sentences.append(f"It has the fields of `comity {FIELDS_OF[command]}`, and those below.")
     if command in BESIDE:
         case, form = BESIDE[command]
-        sentences.append(f"{case}, the answer has the type {_link(form)}.")
+        sentences.append(f"{case}, the answer has the type {_link(form.__name__)}.")
     return "\n".join(sentences)
 
 
