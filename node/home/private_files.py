@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from comity.node.host.local_files import is_special
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.toml_document import TomlDocument, parse_toml
 
@@ -111,20 +112,8 @@ def require_no_device(path: Path) -> None:
 
     A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
     """
-    if _is_special(path):
+    if is_special(path):
         raise ConfigError(f"{path}: this is a device or a pipe, not a file")
-
-
-def _is_special(path: Path) -> bool:
-    """Return whether a device, a pipe or a socket lies at the path, or a link to one or to a process's open file."""
-    try:
-        # `/dev/stdout` is such a link, even if it leads to a file at the moment.
-        if path.is_symlink() and path.readlink().is_relative_to("/proc"):
-            return True
-        mode = path.stat().st_mode
-    except (OSError, ValueError):
-        return False
-    return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
 
 
 def sync_folder(folder: Path) -> None:

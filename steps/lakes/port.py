@@ -14,12 +14,12 @@ from urllib.parse import unquote
 
 import msgspec
 
+from comity.node.host.local_files import digest_and_size
 from comity.protocol.writing.encoding import pack
 from comity.steps.lakes.partitions import Where
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc
-from comity.steps.tables.open_file import PART_BYTES
 from comity.steps.tables.parquet_reader import ParquetReader
 from comity.steps.tables.seen_tables import SeenTable
 
@@ -220,12 +220,8 @@ class Lake(ABC):
 
         def entry(file: File) -> list[str]:
             if file.mark not in known:
-                hashing, size = hashlib.sha256(), 0
                 with self._open(file.name) as opened:
-                    while part := opened.read(PART_BYTES):
-                        hashing.update(part)
-                        size += len(part)
-                known[file.mark] = hashing.hexdigest(), size
+                    known[file.mark] = digest_and_size(opened)
             return [file.name, known[file.mark][0]]
 
         files = sorted(

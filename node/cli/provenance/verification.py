@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -22,6 +21,7 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
+from comity.node.host.local_files import digest_and_size
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
 from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 app = new_app("verification", "Confirm or invalidate a version of an asset, and list such reports.")
 
-CHUNK_BYTES: Final = 1_048_576
 TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
 """The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
 
@@ -121,7 +120,11 @@ def _file_diff(
     """Return the id of the version that is meant, and how a file differs from its record."""
     from comity.node.client import TermForm
 
-    digest, size = _digest_of(file)
+    try:
+        with file.open("rb") as opened:
+            digest, size = digest_and_size(opened)
+    except OSError as exc:
+        raise ConfigError(f"{file}: {exc.strerror}") from exc
     lineage = reader.lineage(name, partition)
     if "partitions" in lineage:
         raise ConfigError(
@@ -157,19 +160,6 @@ def _salt_beside(file: Path, asset: str) -> bytes:
     raise ConfigError(
         f"{asset} has a salted digest, and no salt is in {sidecar}: name a file in clear that has its sidecar"
     )
-
-
-def _digest_of(file: Path) -> tuple[str, int]:
-    """Return the digest and the number of a file's bytes. The file may be larger than memory."""
-    digest, size = hashlib.sha256(), 0
-    try:
-        with file.open("rb") as opened:
-            while data := opened.read(CHUNK_BYTES):
-                digest.update(data)
-                size += len(data)
-    except OSError as exc:
-        raise ConfigError(f"{file}: {exc.strerror}") from exc
-    return digest.hexdigest(), size
 
 
 @command(app, "list", "comity verification list released", "comity verification list released --json")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import stat
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
@@ -72,12 +71,13 @@ def require_room(path: Path) -> None:
     Raises:
         ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
     """
+    from comity.node.host.local_files import is_special
     from comity.steps.storage.disk.asset_folder import sidecar_of
 
     for place in (path, sidecar_of(path)):
         if os.path.isdir(place) and not os.path.islink(place):  # noqa: PTH112, PTH114  # raise nothing
             raise ConfigError(f"{place} is a folder, and a file belongs there: move it away")
-        if _is_special(place):
+        if is_special(place):
             raise ConfigError(
                 f"{place} is a device or a pipe, and would be replaced by a file: name another place"
             )
@@ -87,15 +87,3 @@ def require_room(path: Path) -> None:
             f"{path} cannot be written: a new version is put beside the file before it replaces it, and this user may"
             f" not write in {folder}"
         )
-
-
-def _is_special(path: Path) -> bool:
-    """Whether a path is a device, a pipe or a socket, or a link to one or to an open file of a process."""
-    try:
-        # `/dev/stdout` is such a link. Its target may be a file at the moment.
-        if path.is_symlink() and path.readlink().is_relative_to("/proc"):
-            return True
-        mode = path.stat().st_mode
-    except (OSError, ValueError):
-        return False
-    return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
