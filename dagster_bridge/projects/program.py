@@ -24,11 +24,11 @@ import sysconfig
 import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
 import dagster as dg
+import msgspec
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
 from comity.dagster_bridge.dagster_facts.internals import ops_of, remove_gate
@@ -123,7 +123,7 @@ def _tables(definitions: dg.Definitions) -> dict[str, Any]:
             with contextlib.suppress(Exception):
                 instance = opened.enter_context(dg.DagsterInstance.get())
         return {
-            "tables": [asdict(table) for table in tables_of(definitions, instance)],
+            "tables": msgspec.to_builtins(tables_of(definitions, instance)),
             "read": sorted(
                 "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys
             ),

@@ -9,7 +9,6 @@ import ast
 import csv
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +25,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.dagster_facts.leaving_signs import dbt_folder, is_published, store_words
 from comity.dagster_bridge.dagster_facts.returned_values import syntax_of
+from comity.node.client.export_signs import MadeTable
 from comity.steps.project_stores.enforceable import NO_ROWS
 
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
@@ -41,33 +41,6 @@ _NOT_COLUMNS: Final = re.compile(
     r"--[^\n]*|/\*.*?\*/|\{#.*?#\}|\b(?:ref|source|config)\s*\([^)]*\)", re.DOTALL
 )
 """Comments in the SQL of a dbt model, and calls that name other things than columns."""
-
-
-@dataclass(frozen=True, slots=True)
-class MadeTable:
-    """An asset that a project makes.
-
-    Attributes:
-        columns: all of its columns, in their order; empty if they are not known.
-        mentioned: texts that may be columns: those that dbt describes, or that the code of its function names.
-        published: whether Comity's IO manager copies it for partners.
-        store: the key, the class and the places of its IO manager; empty for the default one.
-        traced: whether its SQL or its definition says which columns each of its columns is made from.
-        tableless: whether Comity certainly gets no table or query from which it could drop a column.
-        folder: the folder of a dbt model within its project.
-    """
-
-    asset: str
-    group: str = ""
-    columns: Sequence[str] = ()
-    mentioned: Sequence[str] = ()
-    published: bool = False
-    external_effect: bool = False
-    store: Sequence[str] = ()
-    parents: Sequence[str] = ()
-    traced: bool = False
-    tableless: bool = False
-    folder: str = ""
 
 
 def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[MadeTable]:

@@ -1,4 +1,4 @@
-"""The signs that an asset leaves the organization: words in its name, group, folder or IO manager.
+"""The assets that a project makes, and the signs that one leaves: words in its name, group, folder or IO manager.
 
 `comity init` proposes entries by them. Under a closed policy, they stop an asset that has no entry of its own.
 """
@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
+
 _LEAVING: Final = re.compile(
     r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
     r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
@@ -18,6 +20,39 @@ _ELSEWHERE: Final = re.compile(
     r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
 )
 """Classes and places of IO managers that write to another service."""
+
+
+class MadeTable(msgspec.Struct, frozen=True):
+    """An asset that a project makes.
+
+    Attributes:
+        columns: all of its columns, in their order; empty if they are not known.
+        mentioned: texts that may be columns: those that dbt describes, or that the code of its function names.
+        published: whether Comity's IO manager copies it for partners.
+        store: the key, the class and the places of its IO manager; empty for the default one.
+        traced: whether its SQL or its definition says which columns each of its columns is made from.
+        tableless: whether Comity certainly gets no table or query from which it could drop a column.
+        folder: the folder of a dbt model within its project.
+    """
+
+    asset: str
+    group: str = ""
+    columns: Sequence[str] = ()
+    mentioned: Sequence[str] = ()
+    published: bool = False
+    external_effect: bool = False
+    store: Sequence[str] = ()
+    parents: Sequence[str] = ()
+    traced: bool = False
+    tableless: bool = False
+    folder: str = ""
+
+    def leaves(self, *, is_closed: bool = False) -> str:
+        """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
+        folder = self.folder if is_closed else ""
+        return sign_of_leaving(
+            self.asset, group=self.group, folder=folder, store=self.store, published=self.published
+        )
 
 
 def managers_elsewhere(stores: Sequence[Sequence[str]]) -> set[str]:

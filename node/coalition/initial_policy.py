@@ -16,10 +16,8 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any, Final
 
-import msgspec
-
 from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving
+from comity.node.client.export_signs import MadeTable, managers_elsewhere
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
@@ -84,29 +82,6 @@ _EFFECT: Final = """
 forbid(principal, action == Action::"materialize", resource is Asset)
 when { context.external_effect } unless { context.approvals.contains("data-protection-officer") };
 """
-
-
-class MadeTable(msgspec.Struct, frozen=True):
-    """An asset that a project makes, as `comity.dagster_bridge.projects.table_discovery` describes it."""
-
-    asset: str
-    group: str = ""
-    columns: tuple[str, ...] = ()
-    mentioned: tuple[str, ...] = ()
-    published: bool = False
-    external_effect: bool = False
-    store: tuple[str, ...] = ()
-    parents: tuple[str, ...] = ()
-    traced: bool = False
-    tableless: bool = False
-    folder: str = ""
-
-    def leaves(self, *, is_closed: bool = False) -> str:
-        """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
-        folder = self.folder if is_closed else ""
-        return sign_of_leaving(
-            self.asset, group=self.group, folder=folder, store=self.store, published=self.published
-        )
 
 
 @dataclass(frozen=True, slots=True)

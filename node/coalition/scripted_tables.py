@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from comity.node.coalition.initial_policy import MadeTable
+from comity.node.client.export_signs import MadeTable
 from comity.protocol.writing.identifiers import AssetId, has_form
 from comity.protocol.writing.spelling import asset_spelled
 

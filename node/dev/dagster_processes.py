@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.node.coalition.initial_policy import MadeTable
+from comity.node.client.export_signs import MadeTable
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import (
