@@ -14,7 +14,7 @@ import msgspec
 
 from comity.node.client.agent_forms import AgentCredential, AgentDetails, AgentForm, AgentSummary
 from comity.node.client.connections import NodeAddress
-from comity.node.client.node_client import NodeClient
+from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_errors import NodeError
 
 CALL_S: Final = 8_000.0
@@ -67,11 +67,8 @@ class _Cancellable:
         return self.address.failure(exc, timeout_s)
 
 
-class AgentClient(NodeClient):
-    """A client with the address and token of another one."""
-
-    def __init__(self, client: NodeClient) -> None:
-        vars(self).update(vars(client))
+class AgentClient(DerivedClient):
+    """A client for the routes of agents."""
 
     def agent_credentials(self, key: str) -> list[AgentCredential]:
         """The credentials of an agent of the node's organization, the newest first. `key` is its public key in hex."""

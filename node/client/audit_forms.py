@@ -7,6 +7,7 @@ from typing import Annotated, TypedDict
 
 import msgspec
 
+from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_client import NodeClient
 
 FETCHED_MAX = 10_000
@@ -66,11 +67,11 @@ class VotesChecked(TypedDict):
     """Why the member's answer is missing or incomplete; otherwise empty."""
 
 
-class AuditClient(NodeClient):
-    """A client with the address and token of another one."""
+class AuditClient(DerivedClient):
+    """A client for the routes of reports, which wait for other members."""
 
     def __init__(self, client: NodeClient) -> None:
-        vars(self).update(vars(client))
+        super().__init__(client)
         self.timeout_s = 2 * FETCH_S
 
     def votes_checked(self, member: str, since: int, before: int, place: str) -> VotesChecked:

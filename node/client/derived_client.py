@@ -1,0 +1,14 @@
+"""The base of clients that add the routes of one subject to an existing client."""
+
+from __future__ import annotations
+
+from comity.node.client.node_client import NodeClient
+
+
+class DerivedClient(NodeClient):
+    """A client with the address, token and coalition of another one."""
+
+    def __init__(self, client: NodeClient) -> None:
+        super().__init__(client.socket_path, client._token, client.timeout_s)  # noqa: SLF001  # of the base class
+        self._address, self._coalition = client._address, client._coalition  # noqa: SLF001
+        self._token_file, self._local = client._token_file, client._local  # noqa: SLF001
