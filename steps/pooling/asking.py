@@ -333,8 +333,9 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
         outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
     except NodeError as exc:
         raise unanswered(StepRefused, "the question has no result", exc) from exc
-    unasked = ", ".join(member for member in table.partners if member not in sites)
-    basis = f"The result rests on {', '.join(files)}." + f" It has no data of {unasked}." * bool(unasked)
+    basis = f"The result rests on {', '.join(files)}."
+    if unasked := ", ".join(member for member in table.partners if member not in sites):
+        basis += f" It has no data of {unasked}."
     notes = (basis, *cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
     return replace(outcome, result=replace(outcome.result, notes=notes))
 

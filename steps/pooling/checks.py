@@ -300,8 +300,9 @@ class _Figures:
         counts = self._counts(figure)
         for cell in _numbers(claim.exact):
             self._cells[figure][cell] = _count(counts[cell], counts[cell])
-        for cell, bounds in self._checker.ranges(claim).items() if self._checker else ():
-            self._cells[figure][cell] = _count(*bounds)
+        if self._checker:
+            for cell, bounds in self._checker.ranges(claim).items():
+                self._cells[figure][cell] = _count(*bounds)
 
     def _add_sums(self, figure: Figure, behind: Cells, leaves: Array) -> None:
         measure = self._table.measures[figure.column]

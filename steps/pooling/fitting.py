@@ -82,8 +82,8 @@ def fit(
                 name, _fit_column(cells, column, zone, mapping) if column else _person_ids(cells)
             )
             sources[name] = source
-            if column and column.type == "date":
-                zoned += [source] * has_zone(cells)
+            if column and column.type == "date" and has_zone(cells):
+                zoned.append(source)
         except _MisfitError as exc:
             misfits[name] = f"The column {source!r} {exc}{leave_out}."
         except pa.ArrowException:

@@ -51,9 +51,10 @@ _CONSTANTS: Final = {
 def suggestion(name: str, known: Sequence[str]) -> str:
     """The name that was probably meant, or the first known names."""
     folded = {other.casefold()[:64]: other for other in known[:_COMPARED_MAX]}
-    for near in get_close_matches(name.casefold()[:64], folded, 1):
-        return f"did you mean {folded[near]}?"
-    return f"there are {', '.join(known[:_NAMED_MAX]) or 'none'}{' and more' * (len(known) > _NAMED_MAX)}"
+    if near := get_close_matches(name.casefold()[:64], folded, 1):
+        return f"did you mean {folded[near[0]]}?"
+    more = " and more" if len(known) > _NAMED_MAX else ""
+    return f"there are {', '.join(known[:_NAMED_MAX]) or 'none'}{more}"
 
 
 def key_or_measure(terms: Terms, name: str) -> Column:
@@ -279,8 +280,13 @@ class _Key:
     def _require_listed(self, texts: Sequence[str]) -> None:
         column = self._column
         listed = _listed_values(column)
-        for text in (text for text in texts if listed and text not in listed):
-            raise QuestionError(f"{column.name} has no value {text!r:.80}; {suggestion(text, column.values)}")
+        if not listed:
+            return
+        for text in texts:
+            if text not in listed:
+                raise QuestionError(
+                    f"{column.name} has no value {text!r:.80}; {suggestion(text, column.values)}"
+                )
 
     def _constant(self, node: Node, wanted: ColumnType) -> str:
         match wanted, node:

@@ -169,8 +169,9 @@ class Memory:
             if entry is not None:
                 self._remember(entry)
             self._database.execute("INSERT INTO committed VALUES (?)", (name,))
-        for spans in self._spans_of(entry).values() if entry else ():
-            spans.current()
+        if entry:
+            for spans in self._spans_of(entry).values():
+                spans.current()
         self.drafted_spans.clear()
         return True
 

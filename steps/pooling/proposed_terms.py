@@ -76,8 +76,9 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
         ConfigError: the person's column is unknown or unclear, or two columns have one name.
     """
     folded = [name.casefold() for name in sample.column_names]
-    for name in (name for name in folded if folded.count(name) > 1):
-        raise ConfigError(f"two columns are named {name!r:.80}, apart from letter case: rename one")
+    for name in folded:
+        if folded.count(name) > 1:
+            raise ConfigError(f"two columns are named {name!r:.80}, apart from letter case: rename one")
     proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
     persons = pa.array(range(len(sample)))
     if proposed.person:

@@ -197,8 +197,8 @@ class SiteRunner(Runner):
     def _answer(self, job: MakeAnswer) -> Done:
         data = job.data
         plan = compile_question(job.sql, [data.terms]).plan
-        for name in set(plan.columns).intersection(data.form.lacks):
-            raise QuestionError(f"it does not offer the column {name}")
+        if lacking := set(plan.columns).intersection(data.form.lacks):
+            raise QuestionError(f"it does not offer the column {min(lacking)}")
         output = recording.output_form(
             job.asset, ANSWER_TYPE, plan, data.form.columns if data.is_governed else {}
         )
@@ -208,8 +208,9 @@ class SiteRunner(Runner):
         table, memory = self._table(course, data), self._memory(data)
         if table.lacks_cut:
             raise ConfigError(_LACKS_CUT)
-        for name in table.misfits.keys() & {data.terms.person, *plan.columns}:
-            raise ConfigError(table.misfits[str(name)])
+        for name, misfit in table.misfits.items():
+            if name in (data.terms.person, *plan.columns):
+                raise ConfigError(misfit)
         try:
             draft = draft_answer(table, plan, job.least_group, memory, let_go=job.let_go)
         except QuestionError as exc:

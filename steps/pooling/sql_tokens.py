@@ -128,6 +128,7 @@ def selected_texts(sql: str, tokens: Sequence[Token]) -> list[str]:
         if (depth, token.token_type) == (0, TokenType.COMMA):
             texts.append("")
         else:
-            texts[-1] += " " * (token.start > end) + sql[token.start : token.end + 1]
+            gap = " " if token.start > end else ""
+            texts[-1] += gap + sql[token.start : token.end + 1]
         end = token.end + 1
     return [text.strip() for text in texts if text]

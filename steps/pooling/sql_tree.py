@@ -231,8 +231,8 @@ def _require_allowed(node: Any) -> None:
     if _kind(node) not in _ARGUMENTS:
         raise _refusal(_kind(node))
     arguments = {name for name, value in node.args.items() if value}
-    for name in sorted(arguments.difference(_ARGUMENTS[_kind(node)].split())):
-        raise _refusal(name)
+    if unknown := arguments.difference(_ARGUMENTS[_kind(node)].split()):
+        raise _refusal(min(unknown))
     # DuckDB and sqlglot agree on the order of two tests only if the outer one is IS, or the only comparison.
     parent = _kind(node.parent)
     if parent in COMPARISONS:
