@@ -111,16 +111,11 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
     notes = ["This is all that would leave.", *figures.notes]
     # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
-    bins = [
-        row
-        for row in rows
-        if (row[0] or "").startswith("bins of ")
-        if figures.headings[0] == "characteristic"
-    ]
+    bins = [[cell.text for cell in row] for row in figures.rows if figures.has_bins_in(row)]
     rows = [row for row in rows if row not in bins]
     parts = [LookPart("rows", "The answer", notes, list(figures.headings), rows, {"rows": len(rows)})]
     if bins:
-        counts = [
+        counts: list[list[str | None]] = [
             [row[0], group, text]
             for row in bins
             for group, text in zip(figures.headings[1:-1:2], row[1:-1:2], strict=True)

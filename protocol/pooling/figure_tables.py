@@ -34,13 +34,15 @@ NO_VALUE: Final = "(missing)"
 QUANTILES_NOTE: Final = "A median or quantile is the range of the bins that hold it."
 _SHORT: Final = 12
 """Characters of a float that is shown with all its digits."""
+_CHARACTERISTIC: Final = "characteristic"
+_BINS: Final = "bins of {}"
 _HEADINGS: Final = {
     "rows": ("rows",),
     "persons": ("persons",),
     "values": ("values of {}",),
     "sum": ("sum of {}", "values in sum of {}", "mean of {}"),
     "squares": ("variance of {}", "stddev of {}"),
-    "bins": ("median of {}", "bins of {}"),
+    "bins": ("median of {}", _BINS),
 }
 _LABELS: Final = {
     "n": "n",
@@ -79,6 +81,10 @@ class FigureTable:
     headings: tuple[str, ...]
     rows: tuple[tuple[FigureCell, ...], ...]
     notes: tuple[str, ...]
+
+    def has_bins_in(self, row: tuple[FigureCell, ...]) -> bool:
+        """Whether a row has the bins behind a median. Only a Table 1 has such rows: other tables have columns."""
+        return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
 
 _PaperRow: TypeAlias = tuple[str, list[tuple[FigureCell, int]], bool]
@@ -130,7 +136,7 @@ def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool 
     names = ["all", *(value_text(group[0]) for group in table.groups[1:])]
     if "all" in names[1:] or any(group.type != "text" for group in table.by):
         names[1:] = (f"{column_spelled(key.name) if key else 'group'}={name}" for name in names[1:])
-    headings = ("characteristic", *(heading for name in names for heading in (name, f"{name}_sites")))
+    headings = (_CHARACTERISTIC, *(heading for name in names for heading in (name, f"{name}_sites")))
     rows: list[tuple[FigureCell, ...]] = []
     for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
         pairs = ((cell, FigureCell(f"{sites} of {table.asked}")) for cell, sites in cells)

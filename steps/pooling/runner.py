@@ -40,7 +40,7 @@ from comity.node.client.runner_pipe import (
 )
 from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, Group, Plan, QuestionError
+from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, QuestionError
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.writing.identifiers import member_of
 from comity.steps.agent_queries import extracts
@@ -56,14 +56,13 @@ from comity.steps.pooling.fitting import read_offered
 from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.site_table import Cut, SiteTable, digest_of
+from comity.steps.pooling.site_table import Cut, SiteTable, digest_of, thin_key_notes
 from comity.steps.pooling.spans import FIGURES_MAX
 from comity.steps.pooling.zoned_days import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
 from comity.steps.storage.port import MeasuredVersion
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import whole
-from comity.steps.tables.duckdb_types import quoted
 
 TABLES_KEPT: Final = 4
 """Offered tables that stay in memory: those that were used last."""
@@ -153,7 +152,7 @@ class SiteRunner(Runner):
             misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
             message=binary
             and f"No sum or mean of {binary} leaves: with only two values, that would be a count",
-            assumptions=[*table.assumptions, *notes, *_thin_keys(table, job.least_group)],
+            assumptions=[*table.assumptions, *notes, *thin_key_notes(table, job.least_group)],
             waiting_rows=table.waiting_rows,
             figures_held=self._figures_held(data, table, job.least_group),
             figures_max=FIGURES_MAX,
@@ -332,24 +331,6 @@ class SiteRunner(Runner):
             source, kept, positions, data.terms, form.columns, form.values, memory, zone=zone, cut=cut
         )
         return _Loaded(basis, table, data.stamp, list(source.column_names), extract.reads, digest_of(kept))
-
-
-def _thin_keys(table: SiteTable, least: int) -> list[str]:
-    """A sentence about the keys with few values that leave a few persons over. Only the site can mend that."""
-    names: list[str] = []
-    for column in (column for column in table.terms.columns if column.values if column.name in table.filled):
-        groups, _ = table.grouped(
-            Plan(table.terms.name, (), "", (Group(quoted(column.name), column.type),), ())
-        )
-        small = groups.where(groups.spread(groups.persons < least))
-        if len(small.rows) and np.count_nonzero(np.unique(small.person)) < least:
-            names.append(column.name)
-    sentence = (
-        f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(names)}. A table by such a key"
-        " then also loses its next smallest group. If that is a gap or a typo, mend it before the first question."
-        " Askers can learn which other keys these persons have: to keep a rare diagnosis to yourself, add --without."
-    )
-    return [sentence] if names else []
 
 
 def _extract_name(data: OfferedData) -> str:

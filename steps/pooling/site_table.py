@@ -1,6 +1,7 @@
 """Prepares a site's table once for many questions, and runs each question's filter and groups on it in DuckDB.
 
-The table is fitted to the terms and ordered by person, and its rows are numbered.
+The table is fitted to the terms and ordered by person, and its rows are numbered. Keys that leave a few persons over
+get a note.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import duckdb
 import msgspec
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
+from comity.protocol.pooling.figures import GROUPS_MAX, Group, Plan, QuestionError
 from comity.protocol.pooling.terms import Terms
 from comity.steps.pooling.fitting import FittedColumns, fit, site_name
 from comity.steps.pooling.layers import Array, Cells, mixed, np
@@ -231,6 +232,24 @@ class SiteTable:
             # DuckDB's message may quote a value.
             raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
         return results.column(0).combine_chunks(), places
+
+
+def thin_key_notes(table: SiteTable, least: int) -> list[str]:
+    """A sentence about the keys with few values that leave a few persons over. Only the site can mend that."""
+    names: list[str] = []
+    for column in (column for column in table.terms.columns if column.values if column.name in table.filled):
+        groups, _ = table.grouped(
+            Plan(table.terms.name, (), "", (Group(quoted(column.name), column.type),), ())
+        )
+        small = groups.where(groups.spread(groups.persons < least))
+        if len(small.rows) and np.count_nonzero(np.unique(small.person)) < least:
+            names.append(column.name)
+    sentence = (
+        f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(names)}. A table by such a key"
+        " then also loses its next smallest group. If that is a gap or a typo, mend it before the first question."
+        " Askers can learn which other keys these persons have: to keep a rare diagnosis to yourself, add --without."
+    )
+    return [sentence] if names else []
 
 
 def digest_of(table: Table) -> str:
