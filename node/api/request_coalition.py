@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from comity.node.client.coalition_choice import HomeCoalition, chosen
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
+from comity.node.facts.record_lookup import ID_DIGITS_MIN, asset_and_partition, ids_from, slots_of
 from comity.protocol.writing.identifiers import DIGEST_BYTES
 
 
@@ -41,7 +41,7 @@ def core_knowing(core: CoalitionCore, subject: str) -> CoalitionCore:
     if knowing:
         return only_core(knowing)
     if core.coalitions.out and subject.isprintable() and not _is_id(subject):
-        core.coalitions.require_open([asset_id(core, subject.partition("@")[0])])
+        core.coalitions.require_open([asset_id(core, asset_and_partition(subject)[0])])
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
     present = core.coalitions.present()
     return only_core([other for other in present if other.is_alone][:1] or present)
@@ -56,7 +56,7 @@ def cores_knowing(core: CoalitionCore, subject: str) -> list[CoalitionCore]:
     """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
     if not subject.isprintable():
         return []
-    name = subject.partition("@")[0]
+    name, _ = asset_and_partition(subject)
     newest = {
         other: max((head.generation for head in slots_of(other, name)), default=0)
         for other in core.coalitions

@@ -32,6 +32,12 @@ def is_whole_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
 
 
+def asset_and_partition(name: str) -> tuple[str, str | None]:
+    """The parts of `ASSET` or `ASSET@PARTITION`. Without the sign, the partition is None."""
+    asset, at_sign, partition = name.partition("@")
+    return asset, partition if at_sign else None
+
+
 def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
     """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
 
@@ -78,8 +84,8 @@ def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> b
     Raises:
         Refused: `not_found`, or `partition_missing` if there are several partitions and none is named.
     """
-    if partition is None and "@" in name:
-        name, _, partition = name.partition("@")
+    if partition is None:
+        name, partition = asset_and_partition(name)
     slots = slots_of(core, name)
     if not slots and partition is None and "/" not in name:
         # Another member may hold a record that this node lacks.

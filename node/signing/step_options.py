@@ -18,6 +18,7 @@ from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.writing.identifiers import sha256
+from comity.protocol.writing.spelling import AssetSlot
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
@@ -68,7 +69,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
     columns = list(words.columns) if words.columns else None
     named = [
         OutputForm(asset, key or words.partition, columns, reversible=True, isolates=True)
-        for asset, _, key in (text.partition("@") for text in words.assets)
+        for asset, key in map(slot_named, words.assets)
     ]
     outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
     if not outputs:
@@ -84,7 +85,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
         run=run or form.run,
         job=job or form.job,
         outputs=outputs,
-        inputs=[*form.inputs, *map(_input_form, words.inputs)],
+        inputs=[*form.inputs, *(InputForm(*slot_named(text)) for text in words.inputs)],
         purpose=words.purpose or form.purpose,
         credential=words.credential or form.credential,
         ticket=ticket,
@@ -100,6 +101,7 @@ def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
     )
 
 
-def _input_form(text: str) -> InputForm:
+def slot_named(text: str) -> AssetSlot:
+    """The slot of an option's value: `ASSET` or `ASSET@PARTITION`."""
     asset, _, partition = text.partition("@")
-    return InputForm(asset, partition)
+    return AssetSlot(asset, partition)

@@ -31,7 +31,7 @@ from comity.node.core.crossings import key_of
 from comity.node.facts.approvers import signer_name
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.audit_mode_outcomes import seen_in
-from comity.node.facts.record_lookup import target_of
+from comity.node.facts.record_lookup import asset_and_partition, target_of
 from comity.node.facts.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
@@ -106,12 +106,12 @@ def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UseS
     Raises:
         Refused: as `target_of`, or the id is not that of a version.
     """
-    path, _, partition = name.partition("@")
+    path, partition = asset_and_partition(name)
     asset = asset_id(core, path)
     known = next(_versions(core, asset), None)
     if known and not partition:
         return _UseSubject(asset)
-    if known:
+    if known and partition:
         ids: set[bytes] = set()
         for page in _versions(core, asset):
             ids |= {row.id for row in page if (body := row.read(Actuation)) and body.partition == partition}

@@ -41,6 +41,7 @@ from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.record_lookup import (
     ID_DIGITS_MIN,
+    asset_and_partition,
     is_whole_id,
     named_by_id,
     partitions_listed,
@@ -331,7 +332,7 @@ def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
 
 def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
     """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
-    asset, _, column = name.partition("@")[0].rpartition(".")
+    asset, _, column = asset_and_partition(name)[0].rpartition(".")
     # The domain of a member has dots, too.
     if not asset or not column or "/" in column:
         return None
@@ -345,8 +346,8 @@ def _by_column(core: CoalitionCore, name: str) -> WhySubject | None:
 
 def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | None:
     """An asset with its newest intents, and that of its newest version. The suffix `column` is cut from its name."""
-    text, at, key = name.partition("@")
-    asset, partition = asset_id(core, text.removesuffix(column)), key if at else None
+    text, partition = asset_and_partition(name)
+    asset = asset_id(core, text.removesuffix(column))
     realm = usual_realm(core)
     heads = standing_heads(core, asset, realm=realm)
     asking = _newest_asking(core, asset, partition)
@@ -421,7 +422,7 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
     own = f"{core.identity.member}/"
     names = {asset.removeprefix(own) for asset in assets} | assets | set(published_names(core))
     names |= {intent.run.run for intent in newest}
-    near = difflib.get_close_matches(name.partition("@")[0], sorted(names), n=NEAR_MAX)
+    near = difflib.get_close_matches(asset_and_partition(name)[0], sorted(names), n=NEAR_MAX)
     hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
     message = (
         f"no run, asset or id {name!r:.120} is known here, and no policy covers it. If it is an asset, it is"

@@ -167,13 +167,14 @@ def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, ne
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import known_names
+    from comity.node.signing.step_options import slot_named
 
     known = known_names(hand)
     if known is None:
         return []
     patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
     member, domains = hand.config().member, hand.domains()
-    named = [slot.partition("@")[0] for slot in (*words.assets, *words.inputs)]
+    named = [slot_named(slot).asset for slot in (*words.assets, *words.inputs)]
     return replace(known, patterns=patterns or known.patterns).asset_warnings(
         [whole_pattern(asset, member=member, domains=domains) for asset in named],
         "the draft" if patterns else "any policy in force",
