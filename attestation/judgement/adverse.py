@@ -267,7 +267,9 @@ class _Places:
         """
         hit = False
         for key, code in ((_number_of(record), "rivalled"), (slot_of(record), "slot_twice")):
-            for other in self._numbered.get(key, ()) if key is not None else ():
+            if key is None:
+                continue
+            for other in self._numbered.get(key, ()):
                 if other.id != record.id:
                     effects.struck[other.id] = effects.struck[record.id] = code
                     hit = True

@@ -37,9 +37,10 @@ def checks_passed(
     versions = {version.id: version for version in inputs}
     for record in heard:
         names = _passed_in(record)
-        for subject in record.header.subject if names else ():
-            if subject in versions and may_report(record, versions[subject], speakers):
-                passed[subject] |= names
+        if names:
+            for subject in record.header.subject:
+                if subject in versions and may_report(record, versions[subject], speakers):
+                    passed[subject] |= names
     by_path: dict[str, set[str]] = {}
     for source in inputs:
         path = AssetName.of_id(source.body.asset).path

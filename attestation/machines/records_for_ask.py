@@ -107,7 +107,8 @@ def gather(
             chosen.setdefault(record.id, record)
 
     is_set_aside = holdings.sets_aside(intent.body.credential)
-    for link in [] if is_set_aside else chain_of(intent.body.credential, holdings):
+    links = [] if is_set_aside else chain_of(intent.body.credential, holdings)
+    for link in links:
         take(link)
         if link.body.previous is not None:
             awaited.add(link.body.previous)

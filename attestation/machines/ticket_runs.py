@@ -61,9 +61,10 @@ class Launches:
         runs = self._runs.get(key)
         if runs is None:
             runs = self._runs[key] = {}
-            for stored in self._load(key) if self._load is not None else ():
-                if (intent := decoded(stored, Intent)) is not None:
-                    runs.setdefault(intent.body.run.run, stored.id)
+            if self._load is not None:
+                for stored in self._load(key):
+                    if (intent := decoded(stored, Intent)) is not None:
+                        runs.setdefault(intent.body.run.run, stored.id)
             while len(self._runs) > TICKETS_HELD_MAX and self._load is not None:
                 self._runs.popitem(last=False)
         return runs

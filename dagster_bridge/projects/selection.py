@@ -58,14 +58,15 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
         if why:
             left[key] = why
     checks: dict[dg.AssetCheckKey, str] = {}
-    for function in _functions(graph, keys) if configuration_lacking(whole) else ():
-        its_checks = set(function.check_keys)
-        why = configuration_lacking(
-            whole.get_subset(asset_selection=set(function.keys), asset_check_selection=its_checks)
-        )
-        if why:
-            left |= dict.fromkeys((function.keys & keys) - set(left), why)
-            checks |= dict.fromkeys(() if function.keys else its_checks, why)
+    if configuration_lacking(whole):
+        for function in _functions(graph, keys):
+            its_checks = set(function.check_keys)
+            why = configuration_lacking(
+                whole.get_subset(asset_selection=set(function.keys), asset_check_selection=its_checks)
+            )
+            if why:
+                left |= dict.fromkeys((function.keys & keys) - set(left), why)
+                checks |= dict.fromkeys(() if function.keys else its_checks, why)
     for key in sorted(left):
         below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
         for descendant in sorted(_with_required_neighbours(graph, below) & keys - set(left)):

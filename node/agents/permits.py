@@ -211,7 +211,9 @@ def _newest_lists(core: CoalitionCore, step: StepForm, realm: str) -> list[Slot 
 def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     answer, is_stale = decisions.answer(core, intent), False
-    for coalition, own in together(core, intent) if answer.outcome in PERMITTED else ():
+    if answer.outcome not in PERMITTED:
+        return answer
+    for coalition, own in together(core, intent):
         tracked = coalition.requester.tracked(own)
         if (
             tracked is None

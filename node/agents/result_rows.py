@@ -208,8 +208,9 @@ def _look_job(cleared: Cleared[Literal["look"]], home: Home, credential: bytes |
     )
     before = next((old for old in earlier if old.body.generation < body.generation), None)
     classes: dict[str, list[str]] = {}
-    for column, name in data_of(governance, body.asset, state, body.content.columns).columns if state else ():
-        classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
+    if state:
+        for column, name in data_of(governance, body.asset, state, body.content.columns).columns:
+            classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
     terms = [
         term.parameters for term in (state.restrictions if state else ()) if term.code == "min_group_rows"
     ]

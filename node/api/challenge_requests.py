@@ -55,7 +55,9 @@ async def recent_challenges(service: Service) -> list[bytes]:
         is_old = not 0 <= core.clock.now() - recent.asked_at < RENEW_S
         if not is_old and len(recent.ids) >= challengers_needed(core.holdings.epoch):
             return 0.0
-        return NEEDED_S if rules_read_freshness(core) else WANTED_S * is_old
+        if rules_read_freshness(core):
+            return NEEDED_S
+        return WANTED_S if is_old else 0.0
 
     if service.connected() and (within_s := await service.call(wait_s)):
         challenges = await challenges_of(service, AskChallengeFrame(), within_s)

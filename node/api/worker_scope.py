@@ -114,7 +114,9 @@ def _require_version(core: CoalitionCore, worker: WorkerToken, version: bytes) -
 
 
 def _require_held(core: CoalitionCore, worker: WorkerToken, held: HeldRun | None) -> None:
-    for step in held.steps if held is not None else ():
+    if held is None:
+        return
+    for step in held.steps:
         if step.intent:
             _require_intent(core, worker, bytes.fromhex(step.intent))
         else:

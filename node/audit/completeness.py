@@ -134,11 +134,11 @@ class _Reading:
                 ended = [begin.body.parameters.get(name) for name in ("previous", "size", "root")]
                 if ended != [earlier.origin, earlier.size, earlier.root]:
                     self._add(f"The log {earlier.origin} is not the one that the next log says it continues.")
-        for first in (begins[log.origin] for log in verdict.logs[:1] if log.origin in begins):
-            if first.header.at >= self._before:
-                verdict.doubt(
-                    f"The log began at {date_of(first.header.at)}, after the period.", "enforced", "whole"
-                )
+        first = begins.get(verdict.logs[0].origin) if verdict.logs else None
+        if first is not None and first.header.at >= self._before:
+            verdict.doubt(
+                f"The log began at {date_of(first.header.at)}, after the period.", "enforced", "whole"
+            )
         if lacking := Prunings(controls_among(records, self._past)).lacking:
             self._add(lacking)
         timeline = timeline_of(records, self._past, self._since, self._before, dict(self._arrivals()))

@@ -175,9 +175,10 @@ class LogWriter:
         for begin, end in pairwise(
             sorted({0, size, *(cut - first for cut in cuts if 0 < cut - first < size)})
         ):
-            for index, count in () if first + begin in shown else subtrees_between(begin, end):
-                if count > 1:
-                    yield Subtree(index, count, scan.root_of(first + index, count).hex())
+            if first + begin not in shown:
+                for index, count in subtrees_between(begin, end):
+                    if count > 1:
+                        yield Subtree(index, count, scan.root_of(first + index, count).hex())
 
     def _write_leaves(self, folder: Path, stated: Stated) -> None:
         shown, known = range(*stated.headers or (0, 0)), {record.id for record in self._records}

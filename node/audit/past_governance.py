@@ -107,9 +107,10 @@ class PastGovernance:
             of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
             name = source_of(asset) or asset
             for policy in self._policies(epoch):
-                rule = policy.entry_for(name)
-                of_data.update([rule.data_class] if rule is not None else ())
-                for column in rule.columns if rule is not None else ():
+                if (rule := policy.entry_for(name)) is None:
+                    continue
+                of_data.add(rule.data_class)
+                for column in rule.columns:
                     of_columns.setdefault(column.name, set()).add(column.column_class)
         of_data, of_columns = self._rules[epoch, asset]
         return of_data.union(*(of_columns.get(name, ()) for name in columns or of_columns))

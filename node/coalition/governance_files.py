@@ -342,7 +342,9 @@ def _shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnCla
     """The classes right below `[column_classes]`. Raises as `_column_classes`."""
     classed: dict[ColumnClass, None] = {}
     for kind, names in read.column_classes.items():
-        for name in () if isinstance(names, dict) else names:
+        if isinstance(names, dict):
+            continue
+        for name in names:
             if not has_form(kind, Code):
                 raise document.error(("column_classes", kind), f"the class is not {WANTED['column_class']}")
             _require_classable(document, ("column_classes", kind), name)

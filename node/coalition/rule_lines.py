@@ -298,7 +298,9 @@ class _Compiler:
             text = f"this line takes the class {min(needed)} from a column, and a row filter needs that class"
             raise self._document.error(line.key, f"{text}: name the columns in the filter")
         # A mask leaves no value to protect.
-        for name in sorted(classes) if line.verb != "mask" else ():
+        if line.verb == "mask":
+            return
+        for name in sorted(classes):
             if rule := min(self._rules_with_condition(name), default=""):
                 text = f"this line takes the class {name} from a column, so the rule {rule} would no longer apply to it"
                 cure = 'if you mean that, name the column here and in column_classes = { plain = ["COLUMN"] }'

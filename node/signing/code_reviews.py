@@ -373,9 +373,11 @@ def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], l
         body = body_of(record, Observation, "a statement")
         scope = {"assets": assets_of(body), "not_after": body.not_after}
         done.append(hand.deliver(record, out, publish=out is None) | scope)
+    if out is not None:
+        return done, []
     problems: list[str] = []
     records = {row["record"] for row in done}
-    for hand, _, pieces in plan.parts if out is None else ():
+    for hand, _, pieces in plan.parts:
         for piece in _with_answers(hand, [piece for piece in pieces if piece.lists], CodeForm(), keep=True):
             problems += [
                 row["why"] for row in piece.look["statements"] if row["record"] in records and row["why"]

@@ -76,10 +76,11 @@ class Tables:
         if is_joined_to_table and around is not None and around.alias:
             # As in `(a JOIN b) AS both`.
             return True
-        for part in select.find_all(exp.Star, exp.Columns, exp.Pivot) if select else ():
-            is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
-            if not is_of_one and part.find_ancestor(exp.Select) is select:
-                return True
+        if select:
+            for part in select.find_all(exp.Star, exp.Columns, exp.Pivot):
+                is_of_one = isinstance(part, exp.Star) and isinstance(part.parent, exp.Column)
+                if not is_of_one and part.find_ancestor(exp.Select) is select:
+                    return True
         return any(self._means_row(table, name) for name in tree.find_all(exp.Identifier))
 
     def _means_row(self, table: Any, name: Any) -> bool:

@@ -60,7 +60,9 @@ def waiting_results(core: CoalitionCore, enough: int) -> list[Result]:
     results: list[Result] = []
     versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(own_slots(core))):
-        for result in results_in(core, head) if len(versions[head.asset]) < enough else ():
+        if len(versions[head.asset]) >= enough:
+            continue
+        for result in results_in(core, head):
             if result.state == "waiting" and result.lacks.approvals:
                 versions[head.asset].add(result.made.id)
                 results.append(result)

@@ -214,7 +214,7 @@ def _bridge_refusals(core: CoalitionCore, asked: WhySubject) -> list[BridgeRefus
     if asked.kind == "asset":
         newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
         # The bridge may refuse something in the second of the intent.
-        times = [intent.header.at - 1 for intent in asked.intents[:1]]
+        times = [asked.intents[0].header.at - 1] if asked.intents else []
         since = max([*times, newest.header.at if newest is not None else 0])
         reported = _refusals_of(core, lambda form: _is_about(core, form, asked), since)
         reported = [refusal for refusal in reported if not _is_published_since(core, refusal)]
@@ -551,13 +551,14 @@ def _explain(
     del asked["record"]
     decision = _decision(core, decided) if decided is not None else None
     # A permit may leave the asset out, because its code waits for a review.
-    for vote in decision["votes"] if decision is not None and subject.kind == "asset" else ():
-        for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
-            if group.asset == subject.name:
-                needs = detailed_needs(
-                    core, record, (TermForm(**need) for need in judged_class["needs"]), asset=group.asset
-                )
-                judged_class["needs"] = list(map(plain_term, needs))
+    if decision is not None and subject.kind == "asset":
+        for vote in decision["votes"]:
+            for group, judged_class in zip(record.body.classes, vote["classes"], strict=False):
+                if group.asset == subject.name:
+                    needs = detailed_needs(
+                        core, record, (TermForm(**need) for need in judged_class["needs"]), asset=group.asset
+                    )
+                    judged_class["needs"] = list(map(plain_term, needs))
     return {
         "intent": asked,
         "decision": decision,

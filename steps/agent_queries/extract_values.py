@@ -115,17 +115,18 @@ def extract_table(files: Sequence[str], permitted: PermittedOutput, step: Replac
     kinds = {any_case(change.column): str(change.amount) for change in changes if change.code == PSEUDONYM}
     earlier = [replace(note, lists=()) for note in values.replaced() if note.code == PSEUDONYM]
     pseudonyms, keys = set[Replaced](), set[str]()
-    for column in _with_pseudonyms(files) if kinds or earlier else ():
-        before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
-        own = [note for note in before if note.column == column]
-        is_kept = bool(own) and all(note.stays and note.kind == kind for note in own)
-        if kind in values.keys and not is_kept and not table.by_agent:
-            key = key_id(values.keys[kind]).hex()
-            pseudonyms |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
-            keys.add(f"{kind}:{key}")
-        else:
-            is_one = all(one.joins(other) for one, other in combinations(before, 2))
-            pseudonyms.update(replace(note, column=column if own or is_one else "") for note in before)
+    if kinds or earlier:
+        for column in _with_pseudonyms(files):
+            before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
+            own = [note for note in before if note.column == column]
+            is_kept = bool(own) and all(note.stays and note.kind == kind for note in own)
+            if kind in values.keys and not is_kept and not table.by_agent:
+                key = key_id(values.keys[kind]).hex()
+                pseudonyms |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
+                keys.add(f"{kind}:{key}")
+            else:
+                is_one = all(one.joins(other) for one, other in combinations(before, 2))
+                pseudonyms.update(replace(note, column=column if own or is_one else "") for note in before)
     return replace(table, pseudonyms=frozenset(pseudonyms), keys=frozenset(keys))
 
 

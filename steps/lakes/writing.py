@@ -327,7 +327,8 @@ class LakeOutput:
             return
         checked = {data.file for data in self._old}
         columns = chain.from_iterable(self._unchecked_columns(lake, data) for data in files)
-        for column, error in beyond_permit(columns, self._held.permitted, self._held.declared):
+        if excess := next(beyond_permit(columns, self._held.permitted, self._held.declared), None):
+            column, error = excess
             emptied = [column.shown_as] if column.shown_as else []
             fact = str(error) + "".join(f", now named {name!r}" for name in emptied if name != column.name)
             raise self._kept_in_files_error(lake, error, fact, emptied)
@@ -423,8 +424,9 @@ class LakeOutput:
         for name in sorted(
             str(term.parameters["list"]) for term in permitted.obligations if term.code in LISTS
         ):
-            for part in (lists[name].key, lists[name].hashes) if name in lists else ():
-                hashing.update(hashlib.sha256(part).digest())
+            if name in lists:
+                for part in (lists[name].key, lists[name].hashes):
+                    hashing.update(hashlib.sha256(part).digest())
         return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
 
     def _files_met(self, lake: Lake) -> str:
@@ -449,7 +451,9 @@ class LakeOutput:
         groups = groups_for(seen.names if seen is not None else (), permitted)
         names = list(dict.fromkeys([*keys, *(name for obliged in groups for name in obliged.columns)]))
         old = lake.table(names)
-        for new in (part.cast(old.schema) for part in seen.parts(names)) if seen is not None else ():
+        if seen is None:
+            return
+        for new in (part.cast(old.schema) for part in seen.parts(names)):
             merged = pa.concat_tables(
                 [old.join(new.select(keys), keys, join_type="left anti").cast(old.schema), new]
             )
@@ -484,7 +488,9 @@ def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
             what = "replaces" if name in allowed else "withholds"
             why = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
             raise unwritable(NOT_ENFORCEABLE, why)
-    for obligation in withheld_groups(permitted) if mode.merge_on else ():
+    if not mode.merge_on:
+        return
+    for obligation in withheld_groups(permitted):
         if obligation.code == MIN_GROUP_ROWS:
             what = "replaces the" if keeps(permitted, obligation.column) else "withholds their"
             why = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"

@@ -177,10 +177,11 @@ def _guessed_frame(data: bytes, names: Sequence[str]) -> Any:
         if len(column) == len(frame) and not pd.api.types.is_integer_dtype(frame.dtypes.iloc[place]):
             missing = pc.is_in(column, value_set=pa.array(MISSING))
             numbers = pc.if_else(missing, None, pc.utf8_trim_whitespace(column))
-            for kind in (pa.int64(), pa.uint64()) if 0 < numbers.null_count < len(numbers) else ():
-                with contextlib.suppress(pa.ArrowInvalid):
-                    frame.isetitem(place, pandas_frame(pa.table({"": numbers.cast(kind)}))[""])
-                    break
+            if 0 < numbers.null_count < len(numbers):
+                for kind in (pa.int64(), pa.uint64()):
+                    with contextlib.suppress(pa.ArrowInvalid):
+                        frame.isetitem(place, pandas_frame(pa.table({"": numbers.cast(kind)}))[""])
+                        break
     return frame
 
 

@@ -365,7 +365,9 @@ def _with_separator(file: _File, above: int, separator: str) -> _File:
         )
     file = replace(file, separator=separator or "".join(best) or ",")
     lines = [row[0] for _, row in file.sample(above)] if not best and separator != "," else []
-    for mark in _MARK.findall(lines[0]) if len(lines) > 1 else ():
+    if len(lines) <= 1:
+        return file
+    for mark in _MARK.findall(lines[0]):
         if mark == " " and not any(map(str.isdigit, lines[1])):
             # Two words are one cell.
             continue
@@ -440,8 +442,9 @@ def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[
         head = column.slice(0, SAMPLE_ROWS).to_pylist()
         if not all(_ANY_NUMBER.match(cell) or _NOTHING.match(cell) for cell in head):
             continue
-        has_signs = csv_cells.any_matches(column, f"[.,{BETWEEN}]")
-        for sign in (decimal or NUMBERS) if has_signs else ():
+        if not csv_cells.any_matches(column, f"[.,{BETWEEN}]"):
+            continue
+        for sign in decimal or NUMBERS:
             if not _are_numbers(column, sign):
                 continue
             plain = pc.utf8_trim_whitespace(column)

@@ -351,12 +351,13 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
             # A step that could not be asked for yet has no intent. People find it by its run.
             out.print(f"  run {named(intent['run'])}, step {named(intent['step'])}")
         _say_distinctions(out, intent)
-        for cause in intent["causes"] if intent["intent"] else ():
-            out.print(f"  {because_open(cause)} {term(cause)}")
-            if cause["code"] == "approval_declined" and intent["member"] == member:
-                out.print(
-                    f"    change what is asked for, or withdraw it: comity intent withdraw {intent['intent']}"
-                )
+        if intent["intent"]:
+            for cause in intent["causes"]:
+                out.print(f"  {because_open(cause)} {term(cause)}")
+                if cause["code"] == "approval_declined" and intent["member"] == member:
+                    out.print(
+                        f"    change what is asked for, or withdraw it: comity intent withdraw {intent['intent']}"
+                    )
         silent = [name for name, vote in intent["votes"].items() if vote == "silent"]
         if silent and intent["member"] == member:
             out.print(f"  silent: {', '.join(silent)}")

@@ -182,7 +182,8 @@ def _forecast_permits(
                 columns = [column_as_written(name) for version in read for name in version["columns"]]
                 permits = [*answer.outputs, *(permitted for lifted in answer.lifted for permitted in lifted)]
                 written = [column_as_written(name) for name in newest["columns"]]
-                forecasts += (AssetForecast(asset, columns, permitted, written) for permitted in permits[:1])
+                if permits:
+                    forecasts.append(AssetForecast(asset, columns, permits[0], written))
     return forecasts
 
 

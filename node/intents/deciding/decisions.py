@@ -136,8 +136,9 @@ def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Default
     """The obligations that this organization's own votes on a step would have now."""
     for part in drafted(core, form, defaults):
         judged = judge(case_of(part.core, part.chosen.draft))
-        for judged_class in () if isinstance(judged, Fault) else judged.classes:
-            yield from judged_class.outcome.obligations
+        if not isinstance(judged, Fault):
+            for judged_class in judged.classes:
+                yield from judged_class.outcome.obligations
 
 
 def _file_linked(parts: Sequence[CoalitionDraft]) -> LinkedIntents:

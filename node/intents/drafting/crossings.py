@@ -370,11 +370,12 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
         require_periods_known(core)
     outside = {owner for batch in data for owner in batch.state.owners} - core.holdings.epoch.members.keys()
     lacking: list[str] = []
-    for owner in sorted(outside) if not core.is_alone else ():
-        if stands_for(owner):
-            _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
-        elif not lets_enter(core, owner, asset, purpose):
-            lacking.append(owner)
+    if not core.is_alone:
+        for owner in sorted(outside):
+            if stands_for(owner):
+                _require_agreed_below(core, owner, Destination(core.coalition, asset, purpose), data)
+            elif not lets_enter(core, owner, asset, purpose):
+                lacking.append(owner)
     if lacking:
         owner, *others = lacking
         seats = (other.name for other in core.coalitions if owner in other.holdings.epoch.members)

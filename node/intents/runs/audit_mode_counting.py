@@ -183,7 +183,7 @@ def _reasons_by_asset(
     others = [entry for entry in form.inputs if asset_id(core, entry.asset) not in observed]
     missing = missing_partitions(core, replace(form, inputs=others))
     supposed = {**dict.fromkeys(missing), **observed}
-    common = [_missing_input_reason(core, form, *lack) for lack in sorted(missing.items())[:1]]
+    common = [_missing_input_reason(core, form, *min(missing.items()))] if missing else []
     judged: dict[str, list[Seen]] = {}
     try:
         judged = _judge_assets(core, form, defaults, reachable, supposed, common)

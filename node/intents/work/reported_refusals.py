@@ -45,8 +45,11 @@ def note_everywhere(core: CoalitionCore, form: RefusalForm, since: int | None = 
 
 
 def _has_releases(core: CoalitionCore, form: RefusalForm) -> bool:
-    versions = (core.store.versions(core.coalition, asset_id(core, asset), 0, 1) for asset in form.assets[:1])
-    return any(bundle.policy.releases for bundle in core.policies) and any(versions)
+    if not form.assets:
+        return False
+    if not any(bundle.policy.releases for bundle in core.policies):
+        return False
+    return bool(core.store.versions(core.coalition, asset_id(core, form.assets[0]), 0, 1))
 
 
 def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> RefusalAnswer:

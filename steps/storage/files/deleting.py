@@ -96,7 +96,9 @@ def old_files(
     seen: set[tuple[str, str]] = set()
     for path in beside_sidecars(root):
         key = _key_at(path)
-        for files in of_slot.get(key[:2], ()) if key is not None else ():
+        if key is None:
+            continue
+        for files in of_slot.get(key[:2], ()):
             seen.add(key_of(files.version)[:2])
             if key == key_of(files.version):
                 files.paths.append(path)
