@@ -24,6 +24,7 @@ from comity import __version__
 from comity.gossip.gossip import topic_of
 from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
+from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
 from comity.node.api.period_ends import end_periods_within
 from comity.node.api.share_service import ShareService
@@ -57,6 +58,7 @@ from comity.node.pooling.site import Site
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
+from comity.node.telemetry.log_lines import rejoin_libp2p
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.node.telemetry.signals import ended_by_signal
@@ -95,7 +97,6 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
     """Make the libp2p transport. It imports libp2p only here, because that takes seconds."""
     from comity.gossip.libp2p_gossip import GossipSettings
     from comity.gossip.libp2p_transport import Libp2pTransport
-    from comity.node.telemetry.log_lines import rejoin_libp2p
 
     rejoin_libp2p(house.config.log_level)
     # The generator only spreads redialling over time.
@@ -506,8 +507,6 @@ class _Node:
 
     def _request_context(self, service: Service) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
-        from comity.node.api.context import ApiDependencies, RequestContext
-
         part = self._parts[service]
         dependencies = ApiDependencies(
             self.house.config,

@@ -12,22 +12,20 @@ Spec: docs/spec/crossing.md section 6.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.supporting_records import chain_of
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.notes import CarriedOver
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import VerifiedRecord, is_a
-
-if TYPE_CHECKING:
-    from comity.attestation.machines.holdings import Holdings
 
 _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""

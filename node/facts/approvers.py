@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain, read_chain
 from comity.attestation.authority.findings import Finding
@@ -18,6 +18,7 @@ from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain, 
 from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.machines.tracked_intent import ENDED
 from comity.attestation.policy.engine import classes_above
+from comity.node.client.answers import ApprovalState, ApprovalSummary, Statement
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.core.pending_approvals import of_last_week
@@ -32,9 +33,6 @@ from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import ApprovalState, ApprovalSummary, Statement
 
 Json: TypeAlias = Any
 

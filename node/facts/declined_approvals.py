@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from comity.attestation.judgement.approvals import DECLINED
+from comity.node.client.answers import DeclinedApproval, KnownOfIntent, Term
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
@@ -23,9 +24,6 @@ from comity.node.facts.intent_status import is_open, partner_view
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.execution import Intent, Observation
 from comity.protocol.writing.verified import VerifiedRecord
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import DeclinedApproval, KnownOfIntent, Term
 
 AHEAD_S: Final = 300
 """How far a person's clock may be ahead of this node's."""

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.supporting_records import chain_of
+from comity.node.client.answers import Term
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.approvers import credentials_for
@@ -26,9 +27,6 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.deciding.launch_tickets import ticket_named, tickets_in
 from comity.protocol.writing.verified import VerifiedRecord
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import Term
 
 Json: TypeAlias = Any
 

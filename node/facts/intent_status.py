@@ -6,11 +6,12 @@ and the votes, this organization's among them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.case import Governance
 from comity.attestation.machines.tracked_intent import UNDECIDED
+from comity.node.client.answers import IntentInput, IntentStanding, IntentVotes
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_newer_inputs
@@ -22,9 +23,6 @@ from comity.protocol.bodies.outcome import Cause, Need, union
 from comity.protocol.writing.body_decoding import B
 from comity.protocol.writing.kinds import KIND_OF
 from comity.protocol.writing.verified import Decision, VerifiedRecord, is_a
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import IntentInput, IntentStanding, IntentVotes
 
 SEEN: Final = "seen"
 """The standing of a partner's intent on which no decision is held here."""

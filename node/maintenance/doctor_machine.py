@@ -15,6 +15,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
+from comity.attestation.policy.engine import engine_problem
 from comity.node.client.ending_forms import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.address import bind_problem, host_and_port
@@ -61,8 +62,6 @@ def clock(examined: Examination) -> list[DoctorFinding]:
 
 def packages(_: Examination) -> Iterator[DoctorFinding]:
     """Check that the packages of a node are installed, and that pinned packages have the pinned version."""
-    from comity.attestation.policy.engine import engine_problem
-
     problems: list[DoctorFinding] = []
     mended = "pip install '/path/to/comity[node]'"
     for name, pinned in _required_packages():

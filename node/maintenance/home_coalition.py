@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.roots import format_roots
@@ -24,15 +23,13 @@ from comity.node.coalition.coalition_file import (
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.next_epoch_drafts import card_with_new_key
 from comity.node.coalition.node_addresses import kept_addresses, stated_addresses
+from comity.node.core.core import CoalitionCore
 from comity.node.home.home import Home
 from comity.node.home.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import Member, NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
-
-if TYPE_CHECKING:
-    from comity.node.core.core import CoalitionCore
 
 
 def write_roots(home: Home, file: CoalitionFile) -> None:

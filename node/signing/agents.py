@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import widened
 from comity.node.client import NotFoundError
 from comity.node.client.agent_forms import AgentCredential
+from comity.node.client.governance_answers import RevocationEntry
 from comity.node.clock import DAY_S
 from comity.node.home.keystore import author_from_key
 from comity.node.home.signing_devices import KeyName
@@ -31,9 +32,6 @@ from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import member_of, pattern_within
 from comity.protocol.writing.spelling import whole_pattern
-
-if TYPE_CHECKING:
-    from comity.node.client.governance_answers import RevocationEntry
 
 USABLE: Final = ("in force", "replaced", "not yet")
 

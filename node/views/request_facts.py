@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lifting_needs import merge_assumed, supposing
 from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.releases import releasable
+from comity.node.client.answers import RequestFact
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.intent_status import governance_of, is_open, newest_decision, own_vote
@@ -35,9 +36,6 @@ from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.writing.verified import VerifiedRecord, is_a
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import RequestFact
 
 FORESEEN_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""

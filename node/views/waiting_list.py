@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.copy_status import Result
+from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import CoalitionCore
@@ -35,9 +36,6 @@ from comity.protocol.bodies.outcome import Mode, Need, union
 from comity.protocol.deciding.code_reviews import CODE_REVIEW
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
-
-if TYPE_CHECKING:
-    from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
 
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""

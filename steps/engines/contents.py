@@ -21,6 +21,7 @@ from comity.steps.engines.port import Engine
 from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import Result, Rows
+from comity.steps.permits.column_names import as_permitted
 from comity.steps.permits.export_locks import Findings, columns_to_search, harmless_in
 from comity.steps.permits.nested_fields import NESTED, unrestrictable
 from comity.steps.permits.obligations import CountObligation, unfit
@@ -90,7 +91,6 @@ class EngineRows(Result):
 
     def subjects(self, column: str) -> Subjects:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""
-        from comity.steps.permits.column_names import as_permitted
         from comity.steps.tables.subjects import subjects_in
 
         (name,) = as_permitted([column], self.names, self.folded)

@@ -33,6 +33,7 @@ from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
 from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
+from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -225,7 +226,6 @@ def _obligation_sentence(obliged: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
     from comity.node.messages.sentences import cause_sentence, with_counting
     from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
-    from comity.protocol.bodies.outcome import Obligation
 
     obligation = obliged.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:

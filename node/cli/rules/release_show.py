@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 from typing import Annotated, Final
 
+import msgspec
+
 from comity.node.cli.terminal.options import SigningOptions, argument, option
 from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import say_facts
@@ -35,8 +37,6 @@ def show_result(
     It reads the file from a folder that `data` in the section `results` of node.toml names, or from its own
     files if the asset is shared.
     """
-    import msgspec
-
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.client.look_forms import LOOKED
     from comity.node.signing.hand import now

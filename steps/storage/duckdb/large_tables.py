@@ -19,6 +19,7 @@ from comity.steps.storage.duckdb.connection import Connection, asked
 from comity.steps.storage.duckdb.versions import LARGE, keep_types, table_of, write_rows
 from comity.steps.storage.port import FileError
 from comity.steps.tables.duckdb_types import quoted, reader_of
+from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -132,7 +133,6 @@ def read(
     from comity.steps.tables.batches import Batches
     from comity.steps.tables.digest import LargeDigest
     from comity.steps.tables.kept_types import TypesChangedError, typed_batches
-    from comity.steps.tables.open_file import OpenFile
     from comity.steps.tables.parquet_batches import ParquetTable, write_copy
 
     table = StoredTable(connection, table_of(name))
