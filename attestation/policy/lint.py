@@ -337,7 +337,9 @@ class _Doubts:
                 for one, other in (sides, sides[::-1]):
                     attributes = sorted(set(map(attribute, _value_expressions(one))) & KIND_OF.keys())
                     kinds: tuple[Kind, ...] = tuple(dict.fromkeys(KIND_OF[name] for name in attributes))
-                    for literal in _literals(other) if attributes else ():
+                    if not attributes:
+                        continue
+                    for literal in _literals(other):
                         yield _Word(literal["Value"], self._places.of(literal), attributes[0], kinds)
 
     def _check_name(self, word: _Word) -> bool:

@@ -44,7 +44,9 @@ def releasable_classes(policies: Iterable[Policy], data_classes: Sequence[str], 
     approvals: set[str] = set()
     each_version: set[str] = set()
     for policy in policies:
-        for data_class in (data_classes or ("",)) if policy.releases else ():
+        if not policy.releases:
+            continue
+        for data_class in data_classes or ("",):
             release = next((r for r in policy.releases if _fits(r, data_class, member)), None)
             if release is None:
                 withheld.add(data_class)

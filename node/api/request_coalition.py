@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from comity.node.client.coalition_choice import HomeCoalition, chosen
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.record_lookup import ID_DIGITS_MIN, asset_and_partition, ids_from, slots_of
+from comity.node.facts.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
 from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.writing.spelling import asset_and_partition
 
 
 def core_named(core: CoalitionCore, named: str) -> CoalitionCore:

@@ -13,7 +13,7 @@ from comity.node.facts.assets import asset_id
 from comity.node.facts.automation_credentials import usual_realm
 from comity.node.store.rows import Head
 from comity.protocol.writing.identifiers import DIGEST_BYTES
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.writing.spelling import AssetName, asset_and_partition
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import NamedRecord
@@ -30,12 +30,6 @@ NEAR_FROM: Final = 0.75
 
 def is_whole_id(text: str) -> bool:
     return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
-
-
-def asset_and_partition(name: str) -> tuple[str, str | None]:
-    """The parts of `ASSET` or `ASSET@PARTITION`. Without the sign, the partition is None."""
-    asset, at_sign, partition = name.partition("@")
-    return asset, partition if at_sign else None
 
 
 def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:

@@ -18,7 +18,7 @@ from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.spelling import AssetSlot
+from comity.protocol.writing.spelling import AssetSlot, asset_and_partition
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
@@ -103,5 +103,5 @@ def _as_supposed(output: OutputForm, words: StepOptions) -> OutputForm:
 
 def slot_named(text: str) -> AssetSlot:
     """The slot of an option's value: `ASSET` or `ASSET@PARTITION`."""
-    asset, _, partition = text.partition("@")
-    return AssetSlot(asset, partition)
+    asset, partition = asset_and_partition(text)
+    return AssetSlot(asset, partition or "")

@@ -31,7 +31,7 @@ from comity.node.core.crossings import key_of
 from comity.node.facts.approvers import signer_name
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.audit_mode_outcomes import seen_in
-from comity.node.facts.record_lookup import asset_and_partition, target_of
+from comity.node.facts.record_lookup import target_of
 from comity.node.facts.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
@@ -52,7 +52,7 @@ from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.figures import EXTRACT_TYPE
 from comity.protocol.pooling.records import is_answer
 from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.writing.spelling import asset_and_partition, parts_of
 from comity.protocol.writing.toml_values import date_of
 
 if TYPE_CHECKING:

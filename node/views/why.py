@@ -41,7 +41,6 @@ from comity.node.facts.intent_status import newest_decision
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.record_lookup import (
     ID_DIGITS_MIN,
-    asset_and_partition,
     is_whole_id,
     named_by_id,
     partitions_listed,
@@ -67,7 +66,7 @@ from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation
 from comity.protocol.deciding.column_classes import column_key
 from comity.protocol.writing.body_decoding import decoded
 from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import column_as_written, column_spelled
+from comity.protocol.writing.spelling import asset_and_partition, column_as_written, column_spelled
 from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:

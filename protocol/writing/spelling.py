@@ -84,10 +84,6 @@ class AssetName(msgspec.Struct, frozen=True):
         """The path of an asset of `own`, and the id of any other asset."""
         return self.path if self.member == own else self.id
 
-    def as_written(self, own: str = "") -> str:
-        """The name as people at `own` write it: without their own member, and without escapes."""
-        return assets_as_written(self.without(own))
-
 
 class AssetSlot(NamedTuple):
     """An asset and one of its partitions, as a form or a record names them. An empty partition is the whole asset."""
@@ -104,6 +100,12 @@ def has_member(text: str, domains: Container[str] | None = None) -> bool:
     """Whether a name begins with a member: one of `domains`, or any part with a dot if the domains are not known."""
     first, slash, _ = text.partition("/")
     return bool(slash) and ("." in first if domains is None else first in domains)
+
+
+def asset_and_partition(text: str) -> tuple[str, str | None]:
+    """The parts of `ASSET` or `ASSET@PARTITION`, as people type it. Without the sign, the partition is None."""
+    asset, at_sign, partition = text.partition("@")
+    return asset, partition if at_sign else None
 
 
 def parts_of(name: str) -> tuple[str, ...]:

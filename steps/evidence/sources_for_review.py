@@ -128,7 +128,9 @@ def _models(
 ) -> Iterator[tuple[str, CheckoutSource]]:
     """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
     ops = [maker.code.source(maker.roots).lists for maker in candidates if maker.runs_dbt]
-    for path, file in code_files(checkout, ()).items() if ops else ():
+    if not ops:
+        return
+    for path, file in code_files(checkout, ()).items():
         if file.name == PROJECT and "dbt_packages/" not in path:
             try:
                 project = DbtSources(file.parent)

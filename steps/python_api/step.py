@@ -372,6 +372,15 @@ class Step:
                 with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
                     self._input_version(place)
 
+    def _verify_unread_inputs(self) -> None:
+        """The records name every input, and the block may have opened one by itself."""
+        for place in self._inputs:
+            if (place.name, place.asset.partition) in self._course.reads:
+                continue
+            if self._is_verified(place):
+                with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
+                    self._input_version(place)
+
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
         # A query may read a table that the block has written, so such tables are checked first.
@@ -380,11 +389,8 @@ class Step:
         for place in self._outputs:
             if id(place) not in self._written:
                 log.warning("Comity: %s was not written, so it stays as it was.", place.asset.slot.words())
-        for place in self._inputs if written and course.has_permit else ():
-            # The records name every input. The block may have opened one by itself.
-            if (place.name, place.asset.partition) not in course.reads and self._is_verified(place):
-                with _refusing(ReadRefused, f"{place.name} is not verified", course):
-                    self._input_version(place)
+        if written and course.has_permit:
+            self._verify_unread_inputs()
         for place in written:
             with _refusing(WriteRefused, f"{place.name} is not written", course):
                 if place.verify(course) is not None:

@@ -16,8 +16,7 @@ def test_an_id_gives_every_form_of_the_name() -> None:
     assert (name.member, name.path, name.id) == (OWN, f"study/{CASES}", f"{OWN}/study/{CASES}")
     assert (name.parts, name.written_parts) == (("study", CASES), ("study", "Fälle"))
     assert (name.without(OWN), name.without(PARTNER)) == (name.path, name.id)
-    assert name.as_written(OWN) == name.written_path == "study/Fälle"
-    assert name.as_written(PARTNER) == name.as_written() == f"{OWN}/study/Fälle"
+    assert name.written_path == "study/Fälle"
     assert {name} == {AssetName.typed("study/Fälle", OWN)}
 
 

@@ -274,8 +274,10 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
         line = f"  {visible(refusal['message'])}"
         # Each coalition keeps a step's message, so its commands may be about another one than this answer.
         out.print(line if is_of_copy(refusal) or running().is_local else Verbatim(line))
-        # The message about an answer has its own advice. That of the codes is for assets.
-        for code in () if is_answer(refusal["message"].partition(" ")[0]) else refusal["codes"]:
+        if is_answer(refusal["message"].partition(" ")[0]):
+            # The message about an answer has its own advice. That of the codes is for assets.
+            continue
+        for code in refusal["codes"]:
             page = page_for(code, *_OF_DISCARDS)
             if page is not None:
                 out.print(f"    Who can fix it: {page.who}. {page.how}")

@@ -17,6 +17,7 @@ from comity.node.messages.escaping import named
 from comity.node.subjects.subject_client import indexed_versions
 from comity.node.subjects.subject_index import subject_text
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import asset_and_partition
 
 INPUTS_SHOWN_MAX: Final = 10
 
@@ -41,10 +42,11 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
     """
     if not (text := subject_text(subject)):
         raise ConfigError("--subject is empty: give the value that the column of subjects has for the person")
-    hand, (asset, at_sign, partition) = at.hand(), what.partition("@")
+    hand = at.hand()
+    asset, partition = asset_and_partition(what)
     report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
     for version in indexed_versions(hand.reader(), asset):
-        if at_sign and version["partition"] != partition:
+        if partition not in (None, version["partition"]):
             continue
         match = search(hand.home, bytes.fromhex(version["index"]), text)
         if isinstance(match, str):

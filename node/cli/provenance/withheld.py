@@ -9,7 +9,7 @@ from comity.node.cli.terminal.options import CommonOptions, argument
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, minute
 from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.writing.spelling import asset_and_partition, whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import WithheldRows
@@ -35,14 +35,14 @@ def withheld(
 
     hand = at.hand()
     client, member = hand.operator(), hand.config().member
-    name, at_sign, partition = asset.partition("@")
+    name, partition = asset_and_partition(asset)
     whole = whole_pattern(name, member=member) if name else ""
     page = client.withheld(name)
     rows = page["withheld"]
     while page["next"]:
         page = client.withheld(name, page["next"])
         rows += page["withheld"]
-    if at_sign:
+    if partition is not None:
         rows = [row for row in rows if row["partition"] == partition]
     is_partners = bool(whole) and member_of(whole) != member
     nothing = f"No obligation has left out any rows of {asset or f'the tables of {member}'}."
