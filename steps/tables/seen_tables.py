@@ -15,7 +15,6 @@ from typing import Any, Final, cast
 
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd
-from comity.steps.tables.csv_normalizing import with_commas
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table
 from comity.steps.tables.open_file import AnyPath, files_below
 from comity.steps.tables.parquet_reader import ParquetReader
@@ -201,6 +200,8 @@ def _parquet_cells(file: AnyPath, names: Sequence[str]) -> Table:
 
 
 def _csv_cells(file: AnyPath, names: Sequence[str] | None) -> Table:
+    from comity.steps.tables.csv_normalizing import with_commas
+
     with file.open("rb") as opened:
         frame = csv_cells.text_frame(with_commas(opened.read()))
     table = pa.table({name: array_of(frame[name]) for name in frame.columns})
