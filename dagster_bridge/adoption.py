@@ -32,7 +32,7 @@ from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.writing.spelling import AssetName, asset_word
 from comity.steps.course.asking import PERMITTED, decided, listed
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
@@ -209,7 +209,7 @@ def _candidates(
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
-                why = f"it is in audit mode. Enforce it first: comity audit-mode end {shown}"
+                why = f"it is in audit mode. Enforce it first: comity audit-mode end {asset_word(shown)}"
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             say(f"looking at {shown} ({number} of {len(keys)})")

@@ -32,6 +32,7 @@ from comity.node.home.worker_tokens import WorkerToken
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_observed
 from comity.node.intents.runs.launches import step_form
+from comity.node.messages.escaping import word
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.pooling.records import POOLED
@@ -148,7 +149,7 @@ def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[st
                 "outside_of_token",
                 f"{asset} is not among the assets of the worker {worker.name}: {', '.join(worker.assets)}",
                 hint=f"run the step where the token covers it, or issue another token: comity worker issue NAME --asset"
-                f" {asset}",
+                f" {word(asset)}",
             )
 
 

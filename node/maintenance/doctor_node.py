@@ -6,7 +6,6 @@ The first check is whether the node answers.
 from __future__ import annotations
 
 import base64
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from comity.node.home.home import NODE_KEY
 from comity.node.host.process_lock import has_process
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
+from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
@@ -299,7 +299,7 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
                 "it was written under an earlier policy, and holds columns that the policy in force withholds: "
                 f"{', '.join(version.columns)}. Copies at partners hold them, too, until you materialize it again"
             )
-            name = shlex.quote(AssetName.of_id(version.asset).path)
+            name = word(AssetName.of_id(version.asset).path)
             command = f"dagster asset materialize -f definitions.py --select {name}"
             made_by = command if version.orchestrator == "dagster" else ""
             yield warning("policies", text, made_by, about=version.asset)

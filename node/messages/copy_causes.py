@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.machines.releasing import ReleaseNeeds
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.term_forms import TermForm
+from comity.node.messages.escaping import word
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.pooling.records import is_answer, is_for_questions
@@ -87,8 +87,8 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
         policy = f"the policy of {coalition}" if coalition else "the policy"
         text = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
         yield TermForm("copy_not_released", {**about, "data_class": name}, message=text)
-    command = f"comity release approve {asset} --to {shlex.quote(member)}"
-    command += f" --coalition {shlex.quote(coalition)}" if coalition else ""
+    command = f"comity release approve {word(asset)} --to {word(member)}"
+    command += f" --coalition {word(coalition)}" if coalition else ""
     for name in lacks.approvals:
         how_often = " for each version" if name in lacks.each_version else ""
         text = (

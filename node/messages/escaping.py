@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import json
 import re
-import shlex
 from typing import Any, Final, cast
 
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.writing.spelling import asset_word, assets_as_written
 
 _IGNORABLE: Final = (
     "\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef"
@@ -65,7 +64,7 @@ def named(text: str) -> str:
 
 def word(text: object) -> str:
     """Return a path or name as one word of a command that is shown to people, for a POSIX shell."""
-    return shlex.quote(str(text))
+    return asset_word(str(text))
 
 
 def _escaped(match: re.Match[str]) -> str:

@@ -78,9 +78,10 @@ def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done
     form, table = pool_files.form_of(home, offer.id), offer.body.table
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
+        leaves = "no answer leaves" if offer.body.cut else "only ranges of counts leave"
         problems.append(
-            "The memory of earlier answers is lost or full, or does not recognise these rows. So only ranges of"
-            f" counts leave. To go on without it: comity offer --accept-loss {table}"
+            f"The memory of earlier answers is lost or full, or does not recognise these rows. So {leaves}."
+            f" To go on without it: comity offer --accept-loss {table}"
         )
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)

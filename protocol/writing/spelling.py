@@ -10,6 +10,7 @@ Spec: docs/spec/names.md section 8.
 from __future__ import annotations
 
 import re
+import shlex
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Collection, Container
 from typing import Final, NamedTuple
@@ -166,6 +167,15 @@ def _part_spelled(part: str) -> str:
 def assets_as_written(text: str) -> str:
     """The text with the names of assets as people wrote them."""
     return _ESCAPED.sub(_part_as_written, text) if _MARK in text else text
+
+
+def asset_word(name: str) -> str:
+    """A name as people wrote it, as one word of a command for a POSIX shell.
+
+    No escape is left in it: restored later, within the command, it could end the word.
+    """
+    written = assets_as_written(name)
+    return shlex.quote(name) if written == name else asset_word(written)
 
 
 def _part_as_written(match: re.Match[str]) -> str:

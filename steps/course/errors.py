@@ -16,6 +16,7 @@ from comity.node.client import (
     TermForm,
 )
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import UnwritableError
@@ -177,6 +178,7 @@ def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefu
 @contextlib.contextmanager
 def refusing(kind: type[StepRefused], what: str, answer: StepAnswer | None) -> Generator[None]:
     """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
+    what = assets_as_written(what)
     try:
         yield
     except UnwritableError as exc:

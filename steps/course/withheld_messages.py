@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from comity.node.client.export_forms import ExportTerms
 from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
-from comity.protocol.writing.spelling import column_in_term
+from comity.protocol.writing.spelling import asset_word, column_in_term
 from comity.steps.course.versions import NewVersion
 from comity.steps.permits.column_names import any_case
 from comity.steps.permits.export_locks import columns_in_words, undecided_among
@@ -41,7 +41,7 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
     """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
     undeclared, withheld = set[str](), set[str]()
     unlisted: dict[str, ExportTerms | None] = {}
-    rows, subject = 0, ""
+    rows, subject, typed = 0, "", asset_word(name)
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
@@ -54,7 +54,7 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
             unlisted |= dict.fromkeys(undecided_among(gone, permitted), permitted.export)
             (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
     for change in changes:
-        yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
+        yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {typed}` names the rule."
     if subject:
         sentence = (
             f"{name} has a subject column, and min_group_rows counts rows, so a group can be one person."
@@ -77,12 +77,12 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
     if withheld:
         sentence = (
             f"the table that {name} returned is written without {columns_in_words(sorted(withheld))}, because the"
-            f" permit does not include them. `comity why {name}` names the rule."
+            f" permit does not include them. `comity why {typed}` names the rule."
         )
         yield logging.INFO, sentence
     if rows:
         sentence = (
             f"{name} is written without {'1 row' if rows == 1 else f'{rows} rows'}, under an obligation of its permit."
-            f" `comity withheld {name}` says more."
+            f" `comity withheld {typed}` says more."
         )
         yield logging.INFO, sentence

@@ -34,6 +34,7 @@ from comity.node.client.version_answers import ExecReport, OutputState
 from comity.protocol.deciding.execution_modes import Way
 from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
+from comity.protocol.writing.spelling import asset_word
 from comity.protocol.writing.toml_document import TomlDocument
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
 from comity.steps.course.course import Course
@@ -510,7 +511,8 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
         sentences.append(f"{_dropped_columns_text(others)}: not listed in `columns` of {asset} in the policy")
     elif others:
         sentences.append(
-            f"{_dropped_columns_text(others)}: not included in the permit. `comity why {asset}` names the rule"
+            f"{_dropped_columns_text(others)}: not included in the permit."
+            f" `comity why {asset_word(asset)}` names the rule"
         )
     sentences += [
         f"{'1 row is' if part.rows == 1 else f'{part.rows} rows are'} left out: the permit asks for {part.obligation}"

@@ -80,11 +80,17 @@ def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | Non
         TermForm(
             "not_the_writer",
             {"asset": asset, "member": member},
-            message=f"{asset} is another organization's asset: only {AssetName.of_id(asset).member} writes it",
+            message=f"{asset} is another organization's asset: only {AssetName.of_id(asset).member} writes it."
+            " If the first part is no domain, put your own domain before it",
         )
         for asset in outputs
-        if has_member(asset) and AssetName.of_id(asset).member not in _own_members(governed)
+        if not is_own(asset, governed)
     ]
+
+
+def is_own(asset: str, governed: GovernedAssets | None) -> bool:
+    """Whether a name has no member, or that of this organization."""
+    return not has_member(asset) or AssetName.of_id(asset).member in _own_members(governed)
 
 
 def _own_members(governed: GovernedAssets | None) -> set[str]:

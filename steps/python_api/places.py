@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,8 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.staged_output import StagedOutput
 from comity.steps.course.versions import NewVersion
+from comity.steps.node_access.asset_names import is_own
+from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace
 from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
 from comity.steps.python_api.place_base import Place
@@ -140,15 +142,20 @@ def places_of(
             text = f"under the rules of a local node, results stay in its folder, and {tables[0]} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
-    reading = [_input_place(asset, default) for asset in inputs]
+    reading = [_input_place(asset, default, node) for asset in inputs]
     return reading, [_own_place(asset, default, inputs) for asset in outputs]
 
 
-def _input_place(asset: Asset, default: Store) -> Place:
+def _input_place(asset: Asset, default: Store, node: NodePlace | None) -> Place:
     place = _own_place(asset, default)
     if not place.is_partners or place.store is None:
         return place
-    return place if place.store.has_location_for(asset.name) else FromWriter(asset, place.store)
+    if place.store.has_location_for(asset.name):
+        return place
+    # The step reads the list again, and reports if it cannot.
+    with suppress(ConfigError):
+        place.is_partners = not is_own(asset.name, read_governed_assets(node))
+    return FromWriter(asset, place.store) if place.is_partners else place
 
 
 def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 
+from comity.attestation.machines.releasing import ReleaseNeeds
+from comity.node.messages.copy_causes import copy_lacks
+from comity.node.messages.escaping import visible, word
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import AssetName, AssetSlot, asset_spelled, has_member, whole_pattern
 
@@ -75,3 +80,13 @@ def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...],
 def test_an_invalid_pattern_is_refused(text: str, member: str) -> None:
     with pytest.raises(ConfigError, match="is not a pattern"):
         whole_pattern(text, member=member)
+
+
+@pytest.mark.parametrize("part", ["größe der praxis", "a; touch b", "it's", "$(id)", "plain"])
+def test_a_name_in_a_command_stays_one_word_when_the_command_is_shown(part):
+    name = asset_spelled(f"exports/{part}")
+    assert shlex.split(visible(f"comity why {word(name)}")) == ["comity", "why", f"exports/{part}"]
+    within = asset_spelled(f"exports/x {name.removeprefix('exports/')}")
+    assert len(shlex.split(visible(f"comity why {word(within)}"))) == len(["comity", "why", "name"])
+    (lack,) = copy_lacks(name, "*", ReleaseNeeds(approvals=("officer",)))
+    assert shlex.split(visible(lack.message).split("`")[1])[3] == f"exports/{part}"

@@ -349,7 +349,9 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
     for origin in request["column_classes"]:
         source = f"the column {named(origin['column'])} of " if origin["column"] else ""
         whence = (
-            f", from {source}{origin['asset'] or 'an input'}" if origin["asset"] != reasons["name"] else ""
+            f", from {source}{visible(origin['asset']) or 'an input'}"
+            if origin["asset"] != reasons["name"]
+            else ""
         )
         out.print(f"  It has the class {origin['data_class']}{whence or ', which is given in this asset'}.")
     outputs = [part for part in decided["outputs"] if part["partition"] == reasons["partition"]]

@@ -20,6 +20,7 @@ from comity.protocol.bodies.governance import Epoch
 from comity.protocol.deciding.editions import CHANGES, engine_for
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.spelling import assets_as_written
 
 ALL_RECORDS: Final = (
     "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the"
@@ -85,7 +86,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
     assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
     new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
     note = "Partners will vote on the steps of these assets of yours, and read their names, columns and sizes"
-    return [f"{note}: {first_of(new)}."] if new else []
+    return [f"{note}: {assets_as_written(first_of(new))}."] if new else []
 
 
 def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:

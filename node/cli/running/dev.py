@@ -310,7 +310,7 @@ def _say_next(out: Console, setup: dict[str, Any]) -> None:
     lines = (
         ("comity node status", "the reachable members, and whether anything can be decided"),
         ("comity decision list", "past decisions; `comity decision show ID` tells who voted what, and why"),
-        (f"comity lineage show {asset}", "where an asset comes from"),
+        (f"comity lineage show {word(asset)}", "where an asset comes from"),
         ("comity waiting", "what waits, and for what"),
         (
             f"kill {third['pid']}",

@@ -50,6 +50,16 @@ def inside(work, **options):
     return step
 
 
+def test_an_own_asset_with_its_domain_is_read_from_its_store_and_verified():
+    assert "your own domain" in str(caught(comity.StepRefused, make, "v2.0/orders"))
+    for name in (f"{NORTH}/v2.0/orders", f"{NORTH}/own/orders"):
+        make(name)
+        with comity.step(inputs=[name], wait_max_s=1) as step:
+            assert len(step.read(name)) == 3
+    patients().head(1).to_parquet(f"data/{name}.parquet")
+    assert caught(comity.ReadRefused, copy, name, "own/again").codes == ["content_changed"]
+
+
 def test_a_version_says_what_its_record_says(clinic, caplog):
     step = copy("patients", "released", revision="abc123")
     shown = clinic.node.version("released")
