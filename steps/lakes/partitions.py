@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias
 
 from comity.steps.engines.connections import period_of
-from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.arrow import bare_fields, pa, pc
 from comity.steps.tables.formats import unwritable
 
 Key: TypeAlias = str | tuple[datetime, datetime]
@@ -58,6 +58,8 @@ def fitting(key: Key, name: str, schema: Any) -> Generator[Any]:
 
 def rows_inside(rows: Any, where: Where, schema: Any) -> Any:
     """The rows of a partition, in the types of a table's schema. A column that is hard to compare excludes no row."""
+    # Polars gives texts as views, from which Arrow cannot take rows.
+    rows = rows.cast(pa.schema(bare_fields(rows.schema)))
     for name, key in where.items():
         kind = schema.field(name).type if name in schema.names else rows[name].type
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
