@@ -30,8 +30,6 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 _GROUP_ROWS: Final = 2_048
 """Row hashes in a group. This number is a part of the digest's definition."""
-_DIGITS: Final = 64
-"""Hexadecimal digits of a SHA-256."""
 _SHORT: Final = re.compile(r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP")
 """The types whose text is never empty, and has no comma."""
 _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
@@ -183,20 +181,17 @@ class DuckDB(Engine):
         """A group is a run of the sorted row hashes, so equal rows make no group larger.
 
         DuckDB's sort can spill to the disk, and its joined texts cannot. So this process hashes the runs as they come.
+        It fetches plain rows, because importing Arrow takes as long as Arrow would save on a million rows.
         """
-        from comity.steps.tables.duckdb_types import reader_of
-
         cells = ", ".join(_cell(self.quote(name), kind) for name, kind in types.items())
         hashes = f"""select sha256(concat({cells})) collate "C" as h from {rows} comity_rows order by 1 asc"""
-        groups, rest, size = list[tuple[str, int]](), b"", _DIGITS * _GROUP_ROWS
+        groups = list[tuple[str, int]]()
         with self._printing_in_utc(types):
-            for batch in reader_of(self.connection.sql(hashes), BATCH_ROWS):
-                rest += batch.column(0).cast("string").buffers()[2][: _DIGITS * len(batch)].to_pybytes()
-                whole = len(rest) - len(rest) % size
-                runs = (rest[at : at + size] for at in range(0, whole, size))
-                groups += [(hashlib.sha256(run).hexdigest(), _GROUP_ROWS) for run in runs]
-                rest = rest[whole:]
-        return [*groups, (hashlib.sha256(rest).hexdigest(), len(rest) // _DIGITS)] if rest else groups
+            self.connection.execute(hashes)
+            while run := self.connection.fetchmany(_GROUP_ROWS):
+                text = "".join([row_hash for (row_hash,) in run])
+                groups.append((hashlib.sha256(text.encode()).hexdigest(), len(run)))
+        return groups
 
     @contextmanager
     def _printing_in_utc(self, types: Mapping[str, str]) -> Generator[None]:
