@@ -116,6 +116,17 @@ def cells(value: Any) -> dict[str, list[Any]]:
     return {name: meaning(column) for name, column in arrow_table(value).to_pydict().items()}
 
 
+def types_of(value: Any) -> list[Any]:
+    """pandas has no type for categories of nothing, as in a column of gaps or without rows."""
+    types = arrow_table(value).schema.types
+    if not isinstance(value, pd.DataFrame):
+        return types
+    return [
+        pa.null() if pa.types.is_dictionary(kind) and pa.types.is_null(kind.value_type) else kind
+        for kind in types
+    ]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
 def test_law_the_next_step_gets_the_values_that_were_returned(
@@ -132,14 +143,8 @@ def test_law_the_next_step_gets_the_values_that_were_returned(
                 assert cells(back) == cells(table), (seed, rows, kind)
                 if store != "csv":
                     assert type(back) is type(value)
-                if store != "csv" and (
-                    rows or kind != "pandas"
-                ):  # pandas has no type for categories of nothing
-                    assert arrow_table(back).schema.types == arrow_table(value).schema.types, (
-                        seed,
-                        rows,
-                        kind,
-                    )
+                if store != "csv" and (rows or kind != "pandas"):
+                    assert types_of(back) == types_of(value), (seed, rows, kind)
 
 
 @pytest.mark.slow
