@@ -322,12 +322,8 @@ def test_the_rules_are_beside_the_code_or_above_it_in_the_repository(project: Pa
 
 
 @pytest.mark.slow
-def test_a_colleague_types_only_dagster_dev(
-    project: Path, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
-) -> None:
+def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A project as Dagster's own command makes it, with an asset and the one line, on a machine with an empty home."""
-    if not thorough:
-        pytest.skip("other tests have `dagster dev`, its variable and the local node: set COMITY_THOROUGH=1")
     monkeypatch.delenv("COMITY_LOCAL")
     monkeypatch.delenv("DAGSTER_HOME", raising=False)
     monkeypatch.setenv("DAGSTER_DISABLE_TELEMETRY", "1")

@@ -19,7 +19,6 @@ print(connection.sql("from partner_export").columns)
 """
 
 
-@pytest.mark.thorough("test_engine_glue.py and test_checked_tables.py have queries and checked tables")
 def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
     terminal = QuickTerminal(place)
     try:

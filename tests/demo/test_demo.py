@@ -174,7 +174,6 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
         (["--json", "--no-browser"], "The institute drafts a coalition"),
     ],
 )
-@pytest.mark.thorough("test_processes ends the processes of the demo")
 def test_an_interrupted_demo_leaves_nothing(options: list[str], reached: str, place: Path) -> None:
     with subprocess.Popen(
         [SCRIPTS / "demo", *options, "--keep", place],

@@ -101,9 +101,7 @@ def killed(monkeypatch, method: str, work, when=lambda *_: True) -> None:
         work()
 
 
-@pytest.mark.parametrize(
-    "form", ["parquet", pytest.param("csv", marks=pytest.mark.thorough("test_salted_digests.py has Parquet"))]
-)
+@pytest.mark.parametrize("form", ["parquet", "csv"])
 def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here, form):
     study = sealed_study(here, WAITS)
     north, institute, officer = study.north, study.institute, officer_of(study.north)

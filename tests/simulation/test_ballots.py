@@ -26,7 +26,7 @@ from comity.protocol.exchange.frames import PageFrame
 pytestmark = pytest.mark.slow_file
 
 SEEDS, THOROUGH_SEEDS = range(30), 1_000
-FURTHER = pytest.mark.thorough("test_ballots.py has other cases of this test")
+FURTHER = pytest.mark.thorough("test_ballots.py has other seeds of this test")
 RECOVERY_SEEDS = [pytest.param(seed, marks=[FURTHER] if seed % 3 else []) for seed in range(12)]
 BACK_S = 10.0
 """Seconds after the storm in which everybody comes back."""
@@ -171,10 +171,10 @@ def planted_small_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_former_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     """A quorum that stays the same when the number of members changes."""
-    original = holdings_module.succeed
+    original = holdings_module.verify_successor
     monkeypatch.setattr(
         holdings_module,
-        "succeed",
+        "verify_successor",
         lambda current, *rest: replace(original(current, *rest), quorum=current.quorum),
     )
 
@@ -202,12 +202,12 @@ def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "seed"),
     [
-        pytest.param(planted_commits_below, 2, marks=FURTHER),
-        pytest.param(planted_no_lock, 3, marks=FURTHER),
+        (planted_commits_below, 2),
+        (planted_no_lock, 3),
         (planted_small_quorum, 0),
-        pytest.param(planted_former_quorum, 0, marks=FURTHER),
-        pytest.param(planted_silence, 14, marks=FURTHER),
-        pytest.param(planted_quick_restoration, 22, marks=FURTHER),
+        (planted_former_quorum, 0),
+        (planted_silence, 14),
+        (planted_quick_restoration, 22),
         (planted_slow_disk, 0),
     ],
 )

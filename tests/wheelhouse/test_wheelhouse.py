@@ -146,7 +146,7 @@ def test_advisories_are_found_for_all_packages_and_accepted_until_their_day(
     assert packages.advisories(source, holds) == 0
 
 
-def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str, *, thorough: bool) -> None:
+def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str) -> None:
     Source.warned = ()
     with socket.socket() as closed:
         # It is bound and does not listen: connections are refused.
@@ -154,8 +154,7 @@ def test_a_service_that_is_silent_or_knows_nothing_is_no_success(source: str, *,
         silent = f"http://127.0.0.1:{closed.getsockname()[1]}/v1/query"
         assert packages.advisories("", {}, default=silent) == packages.NOT_CHECKED
         assert packages.advisories("required", {}, default=source) == 1
-        if thorough:
-            assert packages.advisories("", {}, default=source) == packages.NOT_CHECKED
-            assert packages.advisories("required", {}, default=silent) == 1
+        assert packages.advisories("", {}, default=source) == packages.NOT_CHECKED
+        assert packages.advisories("required", {}, default=silent) == 1
     assert packages.advisories("off", {}) == packages.NOT_CHECKED
     assert packages.advisories("yes", {}) == 1

@@ -15,13 +15,9 @@ from comity.protocol.deciding.editions import Edition, engine_for
 from conformance import build
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
-OLDEST, *BETWEEN, NEWEST = Edition
-PINNED = pytest.mark.thorough("test_engine_ids_are_held pins the vectors and results of this edition")
 
 
-@pytest.mark.parametrize(
-    "edition", [OLDEST, *(pytest.param(edition, marks=PINNED) for edition in BETWEEN), NEWEST]
-)
+@pytest.mark.parametrize("edition", Edition)
 @pytest.mark.slow
 def test_vectors_are_those_that_the_builder_makes(edition: Edition) -> None:
     assert build(edition).encoded() == vectors(edition)
@@ -43,7 +39,7 @@ def test_the_oldest_engine_that_an_epoch_accepts_judges() -> None:
     assert engine_for([old], ENGINES) == engine_for([new, old], ENGINES) == (old, Edition.FIRST)
     assert engine_for([new], ENGINES) == engine_for([bytes(32), new], ENGINES) == (new, Edition.SECOND)
     assert engine_for([engine_id(), new], ENGINES) == (new, Edition.SECOND)
-    assert engine_for([bytes(32)], ENGINES) == (engine_id(), NEWEST)
+    assert engine_for([bytes(32)], ENGINES) == (engine_id(), max(Edition))
 
 
 @pytest.mark.parametrize("edition", Edition)

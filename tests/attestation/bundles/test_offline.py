@@ -85,7 +85,6 @@ def test_any_changed_bit_is_found(position: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.thorough("test_offline.py and test_reader.py have flipped bits anywhere in a bundle")
 def test_bytes_changed_everywhere() -> None:
     """Every 37th byte, each with another value: a walk over the whole bundle."""
     rng = Random(1)

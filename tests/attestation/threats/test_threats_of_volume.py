@@ -86,9 +86,7 @@ def test_a_vote_that_names_an_intent_as_its_ask(world: World) -> None:
             verify_bundle(bundle, roots_of(world), ENGINES)
 
 
-@pytest.mark.parametrize(
-    "columns", [pytest.param((), marks=pytest.mark.thorough("the case with columns is larger")), COLUMNS]
-)
+@pytest.mark.parametrize("columns", [(), COLUMNS])
 def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ...]) -> None:
     world = World((NORTH, SOUTH))
     north = world[NORTH]

@@ -35,7 +35,6 @@ def total(many: pd.DataFrame, allowed: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame({"n": [len(many) + len(allowed)]})
 
 
-@pytest.mark.thorough("the contract of engines has their digests")
 def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fork_dbt(monkeypatch)
     defs, database = definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")

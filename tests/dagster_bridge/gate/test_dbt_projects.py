@@ -37,7 +37,6 @@ FILES = {
 }
 
 
-@pytest.mark.thorough("test_dbt_values runs dbt on PostgreSQL")
 async def test_partitions_on_postgresql_are_made_from_the_seeds_of_another_step(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,10 +74,8 @@ def store(dialect, folder):
     [("duckdb", "replace"), ("duckdb", "merge"), ("postgresql", "append"), ("postgresql", "merge")],
 )
 def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
-    node, tmp_path, monkeypatch, thorough, dialect, disposition
+    node, tmp_path, monkeypatch, dialect, disposition
 ):
-    if not thorough and (dialect, disposition) not in (("duckdb", "merge"), ("postgresql", "append")):
-        pytest.skip("COMITY_THOROUGH=1 runs the other ways to load")
     monkeypatch.setenv("RUNTIME__DLTHUB_TELEMETRY", "false")
     monkeypatch.setenv("DLT_DATA_DIR", str(tmp_path))
     warehouse, destination = store(dialect, tmp_path)

@@ -55,9 +55,7 @@ def defs():
 
 
 @pytest.fixture
-def warehouse(thorough):
-    if not thorough:
-        pytest.skip("each test starts nodes of its own: set COMITY_THOROUGH=1")
+def warehouse():
     return warehouse_of("duckdb")
 
 

@@ -44,9 +44,7 @@ def run(node, warehouse, *assets, **options):
 
 
 @pytest.mark.slow
-def test_a_query_is_restricted_in_its_engine(node, warehouse, thorough):
-    if warehouse.dialect == "postgresql" and not thorough:
-        pytest.skip("test_same_as_arrow.py has these restrictions in PostgreSQL: set COMITY_THOROUGH=1")
+def test_a_query_is_restricted_in_its_engine(node, warehouse):
     for _ in range(2):
         result = run(
             node,

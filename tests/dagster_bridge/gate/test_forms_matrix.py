@@ -299,21 +299,6 @@ FORMS = [
     of_its_own_yesterday,
 ]
 every_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.__name__)
-MAIN = (
-    plain,
-    coroutine,
-    generator,
-    returned_generator,
-    multi_asset,
-    graph_asset,
-    graph_multi_asset,
-    other_key,
-    of_days_in_one_run,
-)
-FURTHER = pytest.mark.thorough("test_forms_matrix.py has this refusal for each kind of function")
-main_forms = pytest.mark.parametrize(
-    "form", [pytest.param(form, marks=() if form in MAIN else FURTHER, id=form.__name__) for form in FORMS]
-)
 
 
 MADE: list[tuple[dict[str, bytes], tuple[str, str]]] = []
@@ -395,7 +380,7 @@ def bench(node: FakeNode, tmp_path: Path, form: Callable[[Note], Form]) -> Bench
     return Bench(node, tmp_path, form)
 
 
-@main_forms
+@every_form
 def test_a_refused_form_reads_nothing_runs_nothing_and_is_not_retried(node: FakeNode, bench: Bench) -> None:
     node.otherwise = refused
     result = bench.run()
@@ -439,7 +424,7 @@ def test_a_restriction_reaches_the_bytes_of_every_form(
     )
 
 
-@main_forms
+@every_form
 def test_no_form_parses_an_input_that_is_not_admitted(
     node: FakeNode, monkeypatch: pytest.MonkeyPatch, bench: Bench
 ) -> None:

@@ -1,6 +1,5 @@
 """Tables of Delta and Iceberg, with the real IO managers and a real node."""
 
-import os
 import shutil
 from datetime import date
 
@@ -129,10 +128,9 @@ def project(request, node, tmp_path):
 
 
 def by(*formats):
-    """Runs a test with one IO manager of each of these libraries, or with all in a thorough run."""
-    chosen = list(MANAGERS)[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3]
+    """Runs a test with all IO managers of these libraries."""
     return pytest.mark.parametrize(
-        "project", [each for each in chosen if each.startswith(formats)], indirect=True
+        "project", [name for name in MANAGERS if name.startswith(formats)], indirect=True
     )
 
 
@@ -327,9 +325,11 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
         "file": dg.AssetOut(key=names["file"].split("/"), io_manager_key="files"),
     }
 
-    @dg.multi_asset(outs=outs, retry_policy=dg.RetryPolicy(max_retries=1))
-    def both() -> tuple[pd.DataFrame, pd.DataFrame]:
-        return visits(1).to_pandas(), visits(1).to_pandas()
+    def both():
+        return IN_KIND[here.kind](visits(1)), visits(1).to_pandas()
+
+    both.__annotations__["return"] = tuple[here.kind, pd.DataFrame]
+    assets = [dg.multi_asset(outs=outs, retry_policy=dg.RetryPolicy(max_retries=1))(both)]
 
     def lossy(client, form):
         if form.asset.endswith(names[lost_at]):
@@ -339,7 +339,7 @@ def test_a_retry_policy_repeats_no_step_that_has_appended(project, monkeypatch, 
     monkeypatch.setattr(NodeClient, "actuate", lossy)
     files = GovernedFilesIOManager(base=str(here.stored.folder / "files"))
     resources = {"io_manager": here.manager, "files": files}
-    result = materialize(here.node, [both], resources=resources, wait_max_s=0.0)
+    result = materialize(here.node, assets, resources=resources, wait_max_s=0.0)
     assert sum(event.is_step_restarted for event in result.all_events) == retries
     assert retries or APPENDED in failure(result, "both")[0]
     assert here.stored.column("id") == [1]

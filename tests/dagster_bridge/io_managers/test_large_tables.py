@@ -150,14 +150,11 @@ def test_a_query_with_other_rows_the_second_time_is_not_written(node: FakeNode, 
     assert not list((tmp_path / "own").rglob("*.parquet*"))
 
 
-def test_a_database_keeps_large_tables_as_small_ones(
-    node: FakeNode, tmp_path: Path, *, thorough: bool
-) -> None:
+def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: Path) -> None:
     node.otherwise = restricted(["time", "ward"], *GROUPS)
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
-    # The tests of files have every kind of table.
-    for giver in GIVERS if thorough else ("Arrow", "relation"):
-        assert made(node, tmp_path, GIVERS[giver](TABLE), manager).success
+    for give in GIVERS.values():
+        assert made(node, tmp_path, give(TABLE), manager).success
     expected = _restricted_whole(TABLE, execute_permit(node)).table
     with duckdb.connect(str(tmp_path / "own.duckdb"), read_only=True) as connection:
         assert connection.table("released").to_arrow_table().equals(expected.replace_schema_metadata(None))

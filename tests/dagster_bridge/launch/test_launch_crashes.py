@@ -113,21 +113,18 @@ ENDS: dict[Scenario, set[tuple[str, int]]] = {
     held_and_released: {("STARTING", 1), ("FAILURE", 0), ("FAILURE", 1)},
 }
 """By scenario, how the run may end, and how often something of it was launched."""
+FURTHER = pytest.mark.thorough("a process that ends before the next call leaves the same runs")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("after", [False, pytest.param(True, marks=FURTHER)], ids=["before", "after"])
 @pytest.mark.parametrize("scenario", list(ENDS), ids=lambda scenario: scenario.__name__)
 def test_no_run_is_left_in_limbo(
     tmp_path: Path,
     node: FakeNode,
     scenario: Scenario,
     after: bool,  # noqa: FBT001  drawn by pytest
-    *,
-    thorough: bool,
 ) -> None:
-    if after and not thorough:
-        pytest.skip("a process that ends before the next call leaves the same runs: set COMITY_THOROUGH=1")
     ended: set[tuple[str, int]] = set()
     at = 0
     while True:

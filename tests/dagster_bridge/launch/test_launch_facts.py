@@ -192,22 +192,7 @@ def loaded(file: Path) -> dg.Definitions:
     return defs
 
 
-FURTHER = dict.fromkeys(
-    (
-        "asset",
-        "asset with an input",
-        "asset with a prefix",
-        "part of a multi asset",
-        "graph multi asset",
-        "partition that reads the same of another",
-        "partition that reads all of another",
-        "partition of two dimensions",
-    ),
-    pytest.mark.thorough("test_launch_facts.py has other forms of assets, graphs and partitions"),
-)
-
-
-@pytest.mark.parametrize("form", [pytest.param(form, marks=FURTHER.get(form, ())) for form in FORMS])
+@pytest.mark.parametrize("form", FORMS)
 def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, form: str) -> None:
     body, select, options = FORMS[form]
     text = f"{HEAD}\n{body}\ndefs = dg.Definitions(assets=made)\n{TAIL}"

@@ -88,17 +88,13 @@ async def apart(function: Any, *args: Any, **kwargs: Any) -> Any:
     return await trio.to_thread.run_sync(partial(function, *args, **kwargs))
 
 
-async def test_a_webserver_and_a_daemon_launch_what_is_permitted(
-    place: Path, tmp_path: Path, *, thorough: bool
-) -> None:
+async def test_a_webserver_and_a_daemon_launch_what_is_permitted(place: Path, tmp_path: Path) -> None:
     """One service for all: its four programs, and not what they do, take the time."""
     async with serving(place, tmp_path) as (house, dagster, here):
         await runs_are_permitted_and_refused(house, dagster)
         await an_agent_launches_by_graphql_with_its_own_key_and_once(house, dagster)
-        # test_launcher.py has narrowed runs, and held runs that outlive their daemon and their node.
-        if thorough:
-            await a_run_is_narrowed(dagster)
-            await a_run_is_held_over_restarts_of_daemon_and_node_and_released(house, dagster, here)
+        await a_run_is_narrowed(dagster)
+        await a_run_is_held_over_restarts_of_daemon_and_node_and_released(house, dagster, here)
 
 
 async def runs_are_permitted_and_refused(house: RunningHouse, dagster: Service) -> None:

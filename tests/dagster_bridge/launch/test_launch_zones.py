@@ -66,7 +66,6 @@ def test_a_run_has_the_same_time_to_begin_in_every_zone(tmp_path: Path, node: Fa
         begins_in_time(made, run)
 
 
-@pytest.mark.thorough("test_launch_zones.py has the times of such a server in SQLite")
 def test_a_run_has_the_same_time_to_begin_with_a_server_west_of_utc(tmp_path: Path, node: FakeNode) -> None:
     with postgresql("America/Los_Angeles") as url:
         storage = {"postgres": {"postgres_url": url}}

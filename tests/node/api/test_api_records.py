@@ -89,7 +89,6 @@ async def test_an_unknown_record_is_not_found(house: RunningHouse) -> None:
     assert "plain/never" in str(excinfo.value)
 
 
-@pytest.mark.thorough("test_home_coalition.py passes an epoch on, and test_governing.py admits a newcomer")
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
     homes = found(place)

@@ -61,10 +61,6 @@ CHANGES = {
     "a mask of another column": (OPEN, COUNTS + obliges("fixed(columns=email)"), ""),
     "the same rules": (policy(CLASSES, ("study", "care")), COUNTS, ""),
 }
-COVERED = {
-    "a mask": pytest.mark.thorough("test_cells.py holds a copy back for a new mask"),
-    "the same rules": pytest.mark.thorough("the case with a mask of another column keeps the threshold too"),
-}
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +97,7 @@ def count(options):
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("late copies")
-@pytest.mark.parametrize("name", [pytest.param(name, marks=COVERED.get(name, ())) for name in CHANGES])
+@pytest.mark.parametrize("name", CHANGES)
 def test_a_step_retries_a_copy_unless_the_rules_would_withhold_more(study, tmp_path, name):
     text, rules, reason = CHANGES[name]
     options = written_during_an_outage(study, tmp_path / "exchange")

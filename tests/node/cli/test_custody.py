@@ -266,9 +266,7 @@ def test_a_stolen_key_of_a_person_approves_nothing_more(shared: dict[str, Organi
     south.comity("key", "lost", place / "officer.pub.json", status=2)
 
 
-def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renewed(*, thorough: bool) -> None:
-    if not thorough:
-        pytest.skip("the nodes start five times: set COMITY_THOROUGH=1")
+def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renewed() -> None:
     with founded(names=(NORTH, SOUTH)) as members:
         north, south = members.values()
         made(north, "released")

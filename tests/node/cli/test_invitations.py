@@ -517,9 +517,8 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
     assert not any(study_of(home) for home in (clinic, north, south))
 
 
-def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town, *, thorough: bool) -> None:
-    if not thorough:
-        pytest.skip("a ballot takes up to twenty seconds")
+@pytest.mark.slow
+def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> None:
     homes = [
         make_member(town.place, f"m{n}.example", listen=f"127.0.0.1:{p}") for n, p in enumerate(free_ports(4))
     ]

@@ -26,14 +26,14 @@ from comity.node.client.forms import VerificationForm
 from comity.protocol.deciding.vouchers import VOUCHED
 from comity.protocol.writing.body_decoding import decode_body
 from command_line import comity
-from studies import BASE, backup, eventually, policy, restore, studies
+from studies import BASE, backup, eventually, policy, restore
 
 pytestmark = pytest.mark.slow_file
 
 
-def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path, thorough):
-    """With COMITY_THOROUGH=1, each node is a process."""
-    with real_studies() if thorough else studies() as here:
+def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
+    """Each node is a process."""
+    with real_studies() as here:
         north, south = Region.founded(here, "north", 2), Region.founded(here, "south")
         alliance = Alliance.founded(here, north, south, later=True)
         institute = alliance.institute

@@ -102,7 +102,7 @@ def wanted(answer: StepAnswer) -> str:
 
 
 def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
-    here: Studies, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+    here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north = here.member(NORTH)
     here.found("home", [north], policy({"*/**": "internal"}), AT_HOME)
@@ -160,9 +160,8 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     work.change("fourth")
     (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
     assert "does not count: it ended" in wanted(work.run(north))
-    if thorough:
-        monkeypatch.setattr(code_file_lists, "SOURCES_KEPT_MAX", 4)
-        after_pruning(north, work, review, ended)
+    monkeypatch.setattr(code_file_lists, "SOURCES_KEPT_MAX", 4)
+    after_pruning(north, work, review, ended)
 
 
 def a_held_run_goes_on(north, work, ann) -> None:
@@ -237,7 +236,8 @@ def after_pruning(north, work, review, ended) -> None:
     assert (review["record"] in stay, ended["record"] in stay) == (True, False)
     (before,) = sql(store, "SELECT count(*) FROM file_lists")
     north.comity("node", "prune", "--older-than", 365, "--yes")
-    assert sql(store, "SELECT count(*) FROM sources") == [(4,)]
+    kept = dict(sql(store, "SELECT asset, count(*) FROM sources GROUP BY asset"))
+    assert kept == {f"{NORTH}/letters": 4, f"{NORTH}/ward/letters": 1}
     assert sql(store, "SELECT count(*) FROM file_lists") < [before]
 
 

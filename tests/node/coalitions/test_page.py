@@ -101,7 +101,7 @@ def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
                 (fingerprint,) = FINGERPRINT.findall(said)
 
 
-def test_organizations_do_what_the_pages_say(*, thorough: bool) -> None:
+def test_organizations_do_what_the_pages_say() -> None:
     with short_folder() as place, ExitStack() as stack:
         for name in ("clinic", "institute", "registry", "ministry", "mail", "dagster"):
             (place / name).mkdir()
@@ -127,10 +127,6 @@ def test_organizations_do_what_the_pages_say(*, thorough: bool) -> None:
         assert b"patients" not in stored("institute")
         assert b"clinic.example" not in stored("registry")
         assert b"registry.example" not in stored("clinic")
-
-        if not thorough:
-            # test_change_coalition_page.py follows join.md, and test_alliances.py has recognition.
-            return
 
         # The registry joins the first study, too, with the node that it has from `comity init`.
         you = who["registry"]

@@ -30,9 +30,7 @@ def review(holder: Holder, *words: object, status: int = 0) -> Any:
     return holder.member.comity("code", "review", *words, *whose, status=status)
 
 
-def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(
-    here: Studies, *, thorough: bool
-) -> None:
+def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(here: Studies) -> None:
     north = serving(here, NORTH)
     here.found("home", [north], EVERYTHING, REVIEWED)
     put(north, "notes", {"note": ["a", "b"]})
@@ -53,19 +51,18 @@ def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(
     assert cells(one.call("wait", request=said["request"])["rows"]) == [("a",)]
     assert one.call("query", sql="FROM notes")["outcome"] == "defer"
 
-    two = agent(north) if thorough else one
-    if thorough:
-        north.stop()
-        for path in north.home.glob("agents.sqlite3*"):
-            path.unlink()
-        here.start(north)
+    two = agent(north)
+    north.stop()
+    for path in north.home.glob("agents.sqlite3*"):
+        path.unlink()
+    here.start(north)
     assert two.call("explain", sql=sql)["outcome"] == "execute"
     assert two.rows(sql) == [("a",)]
     assert two.call("make", sql=sql, asset="drafts/a")["rows_made"] == 1
     assert not any(sql.encode() in each.header_bytes + each.body_bytes for each in north.records("home"))
 
 
-@pytest.mark.thorough("test_exec.py compares the lists of a step with those of a reviewer")
+@pytest.mark.slow
 def test_a_reviewed_command_runs_until_a_word_or_a_line_changes(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], EVERYTHING, REVIEWED)
@@ -116,7 +113,7 @@ MODELS = {
 }
 
 
-@pytest.mark.thorough("test_dbt_sources.py has the lists, and the check in the process of dbt")
+@pytest.mark.slow
 @pytest.mark.xdist_group("dbt")
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 def test_reviewed_models_run_and_dbt_compiles_only_the_measured_files(

@@ -249,10 +249,7 @@ def test_a_node_goes_on_and_its_log_says_what_happened(
     causes: list[str],
     *,
     is_restore: bool,
-    thorough: bool,
 ) -> None:
-    if not thorough and change not in (restored_and_renewed, moved):
-        pytest.skip("COMITY_THOROUGH=1 runs the other events")
     north, _ = clinic_and_institute(here)
     north.comity("node", "backup", here.place / "backup")
     north.make("released")
@@ -279,10 +276,7 @@ def test_a_node_goes_on_and_its_log_says_what_happened(
     assert "store_set_back" not in [line["event"] for line in here.lines]
 
 
-@pytest.mark.quick
-def test_an_old_node_stops_after_the_restored_one_has_run(here: Studies, *, thorough: bool) -> None:
-    if not thorough:
-        pytest.skip("the node asks again after some seconds: set COMITY_THOROUGH=1")
+def test_an_old_node_stops_after_the_restored_one_has_run(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.comity("node", "backup", here.place / "backup")
     witnessed(north)

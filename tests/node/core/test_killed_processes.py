@@ -223,7 +223,6 @@ async def test_a_requesters_process_is_killed_at_each_boundary(*, thorough: bool
         assert heads["actuations"]
 
 
-@pytest.mark.thorough("test_crashes kills a voter at these boundaries")
 async def test_a_voters_process_is_killed_at_each_boundary() -> None:
     """With one member down nothing is decided without it."""
     async with site(SOUTH, NORTH, INSTITUTE) as here:

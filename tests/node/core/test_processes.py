@@ -29,7 +29,6 @@ def coalition(request: pytest.FixtureRequest) -> Iterator[dict[str, Organization
         yield members
 
 
-@pytest.mark.thorough("test_api_steps.py has these decisions, and test_governing.py has processes and a kill")
 def test_four_processes_decide_together(coalition: dict[str, Organization]) -> None:
     north, south, institute = (coalition[member] for member in (NORTH, SOUTH, INSTITUTE))
     for organization in coalition.values():

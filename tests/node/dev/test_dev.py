@@ -236,7 +236,6 @@ def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Pa
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("dev")
-@pytest.mark.thorough("the other tests interrupt `comity dev` too")
 def test_an_interrupted_run_is_no_success(place: Path) -> None:
     pytest.importorskip("dagster")
     project, begun = place / "definitions.py", place / "begun"

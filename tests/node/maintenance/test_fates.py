@@ -247,10 +247,8 @@ def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, pl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dialect", in_engines("duckdb", "postgresql"))
-def test_a_restore_with_tables_in_an_engine(dialect: str, *, thorough: bool) -> None:
+def test_a_restore_with_tables_in_an_engine(dialect: str) -> None:
     """A table that is as in the backup is read on. One of the lost time has no record, until it is written again."""
-    if dialect != "duckdb" and not thorough:
-        pytest.skip("the case with DuckDB has the same restore: set COMITY_THOROUGH=1")
     engine = warehouse_of(dialect)
     with studies() as here:
         north = here.member(NORTH)

@@ -79,7 +79,6 @@ def shrink(file: Path) -> None:
     assert 5_000 < file.stat().st_size < BYTES_MAX, file.name
 
 
-@pytest.mark.thorough("test_page.py and test_page_phone.py go through these views")
 async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
     with at.screen(color_scheme="light", **WIDE) as screen:
         async with four(place) as houses:
@@ -140,7 +139,6 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             assert shown_in_page() <= album.taken
 
 
-@pytest.mark.thorough("test_page_drawings.py goes through this view")
 async def test_the_picture_of_a_lineage(place: Path, at: Browsers, album: Album) -> None:
     columns = {"name": "quasi_identifier", "email": "quasi_identifier", "time": "plain", "status": "plain"}
     export = AssetRule(
@@ -156,7 +154,8 @@ async def test_the_picture_of_a_lineage(place: Path, at: Browsers, album: Album)
             await equip(institute)
             await make(clinic, await submit(clinic, step("patients", purpose="survival_study")), b"p")
             answer = await submit(clinic, step("partner_export", "patients", purpose="survival_study"))
-            read = InputForm(f"{NORTH}/partner_export", sidecar=await make(clinic, answer, b"e"))
+            sidecar = await make(clinic, answer, b"e", withheld=["email", "name"])
+            read = InputForm(f"{NORTH}/partner_export", sidecar=sidecar)
             await make(institute, await submit(institute, step("survival", inputs=[read])), b"s")
             await enter(screen, institute)
             await screen.do(lambda page: page.evaluate("location.hash = '#/lineage/survival'"))

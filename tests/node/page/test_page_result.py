@@ -156,7 +156,7 @@ def cells(page: Page, part: str) -> list[list[str]]:
     return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
 
 
-async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, screen, *, thorough):
+async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, screen):
     async with clinic(place, str(place / "own")) as here:
         first = (await here.type("release", "show", "visits", "--json")).json
         assert first["parts"] == []
@@ -195,7 +195,7 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
                 [str(2**62 + 1), "north", "canary-7f3a"],
             ]
             assert (page.locator("#table-rows em").count(), page.locator("main img").count()) == (1, 0)
-            assert not thorough or faults(page) == []
+            assert faults(page) == []
             return page.locator("main").inner_text()
 
         shown = await screen.do(looks)
@@ -250,21 +250,18 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
     assert "only shown to a person of" in await here.refusal(request(officer, result))
 
 
-async def test_without_a_runner_the_records_are_shown_with_what_to_do(
-    place: Path, at: Browsers, *, thorough: bool
-) -> None:
+async def test_without_a_runner_the_records_are_shown_with_what_to_do(place: Path, at: Browsers) -> None:
     async with clinic(place) as here:
         said = await here.show("visits", status=1)
         assert 'data = ["FOLDER OF THE TABLES"]' in said.errors
         assert all(each in said.output for each in ("3 rows", "quasi_identifier", "withdrawals"))
         version = (await here.type("release", "show", "visits", "--json")).json["version"]
-        if thorough:
-            with at.screen() as screen:
-                await enter(screen, here.north)
-                assert "cannot show rows yet" in await screen.do(lambda page: with_key(page, place, version))
-            with at.screen() as screen:
-                await enter(screen, here.north, "reader")
-                assert "only lets you read" in await screen.do(lambda page: with_key(page, place, version))
+        with at.screen() as screen:
+            await enter(screen, here.north)
+            assert "cannot show rows yet" in await screen.do(lambda page: with_key(page, place, version))
+        with at.screen() as screen:
+            await enter(screen, here.north, "reader")
+            assert "only lets you read" in await screen.do(lambda page: with_key(page, place, version))
         await here.type("verification", "publish", version, "--failed", "--check", "wrong")
         assert "found wrong" in (await here.show(version, status=1)).errors
         assert (await here.type("uses", "visits", "--json")).json["looks"] == []

@@ -152,20 +152,16 @@ def sent(node: FakeNode) -> dict[str, bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_a_run_and_another_checkout_agree(
-    node: FakeNode, load: Any, tmp_path: Path, layout: str, *, thorough: bool
-) -> None:
+def test_a_run_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path, layout: str) -> None:
     files, module, expected = LAYOUTS[layout]
     other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
     found = {asset: sources_in(other, [asset]) for asset in expected}
     assert {asset: set(one.files) for asset, (one,) in found.items()} == expected
     with pytest.raises(ConfigError, match="makes misspelled"):
         sources_in(other, ["misspelled"])
-    # To load a folder, Dagster imports all of its plugins, which takes seconds.
-    if thorough or layout != "autoloaded":
-        assert run(load(files, module).defs).success
-        assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
-        assert {each.digest for each in sources_in(other, ["**"])} == set(sent(node).values())
+    assert run(load(files, module).defs).success
+    assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
+    assert {each.digest for each in sources_in(other, ["**"])} == set(sent(node).values())
 
 
 @pytest.mark.slow

@@ -22,8 +22,9 @@ pytestmark = pytest.mark.slow
 
 LARGE = 20
 SITES = 3
-FURTHER = pytest.mark.thorough("test_exact_shares.py has a Table 1 with another seed")
+FURTHER = pytest.mark.thorough("test_exact_shares.py has another seed with 300 patients")
 SEEDS = [0, *(pytest.param(seed, marks=FURTHER) for seed in range(1, 5))]
+SIZES = [300, pytest.param(3_000, marks=FURTHER)]
 TABLE_ONE = "DESCRIBE SELECT * FROM t GROUP BY sex"
 
 
@@ -80,7 +81,7 @@ def test_a_table_1_of_twenty_columns_is_mostly_exact(tmp_path: Path, patients: i
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("patients", [300, pytest.param(3_000, marks=FURTHER)])
+@pytest.mark.parametrize("patients", SIZES)
 def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
     tmp_path: Path, patients: int, seed: int
 ) -> None:
@@ -93,9 +94,8 @@ def test_a_table_1_by_a_key_with_a_thin_group_loses_one_group(
     assert exact_share(causes) >= 0.6
 
 
-@FURTHER
-@pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize("patients", [300, 3_000])
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("patients", SIZES)
 def test_some_figures_of_random_questions_are_exact(tmp_path: Path, patients: int, seed: int) -> None:
     """The share has no goal."""
     chance = random.Random(seed)

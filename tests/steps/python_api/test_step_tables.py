@@ -28,7 +28,6 @@ pytestmark = [
 KINDS = [pd.DataFrame, pl.DataFrame, pl.LazyFrame, pa.Table, pa.RecordBatchReader, duckdb.DuckDBPyRelation]
 PLACES = ["files", "csv", "duckdb", "file", "saved"]
 DAYS = {"days": [3, 0, 8]}
-FURTHER = pytest.mark.thorough("test_step_tables.py has each store, and a partition, in other cases")
 
 
 def placed(name, place, **options):
@@ -50,9 +49,9 @@ def read(asset, kind=pd.DataFrame):
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
+def test_each_kind_of_table_is_read_restricted_and_read_back(place):
     asset = placed("released", place)
-    for kind in KINDS if place in ("files", "saved") or thorough else KINDS[1::4]:
+    for kind in KINDS:
         with comity.step(inputs=["patients"], outputs=[asset]) as step:
             table = step.read("patients", kind)
             assert isinstance(table, kind)
@@ -321,8 +320,8 @@ def managers():
     ("store", "partition"),
     [
         ("data", ""),
-        pytest.param("data", "a", marks=FURTHER),
-        pytest.param("study.duckdb", "", marks=FURTHER),
+        ("data", "a"),
+        ("study.duckdb", ""),
         ("study.duckdb", "a"),
     ],
 )

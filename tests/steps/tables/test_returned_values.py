@@ -405,13 +405,8 @@ def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOMan
     return seen[0]
 
 
-OTHER_STORE = pytest.mark.thorough("test_every_value.py has large identifiers with gaps in each store")
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "store", ["parquet", pytest.param("csv", marks=OTHER_STORE), pytest.param("duckdb", marks=OTHER_STORE)]
-)
+@pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
 def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Path, store: str) -> None:
     manager = (
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb"))
