@@ -1,56 +1,97 @@
-"""CI runs the tests that guard the promises. `COMITY_THOROUGH=1` adds only cases of them."""
+"""CI runs every test. `COMITY_THOROUGH=1` adds only cases of them."""
 
 import ast
 import re
 import tomllib
 from pathlib import Path
 
+import pytest
+
 TESTS = Path(__file__).parent
-SKIPS_WITHOUT_THOROUGH = re.compile(r"if not thorough:\n\s+pytest\.skip\(")
+EXEMPT = ("released", "neighbours")
+LEAVES_OUT = re.compile(r"\bskip\(|\bxfail\(|\bassert |^\s*return$|\bdef test_", re.MULTILINE)
 
 
-def left_out_of_ci(text):
-    """The tests of a file that run only with `COMITY_THOROUGH=1`."""
+def gates(text):
+    """The lines at which a test, a fixture or a module skips something, or checks more, depending on the switch."""
     tree = ast.parse(text)
     assignments = [node for node in tree.body if isinstance(node, ast.Assign)]
-    marks = {
-        ast.unparse(node.targets[0]) for node in assignments if "mark.thorough" in ast.unparse(node.value)
+    aliases = {
+        ast.unparse(node.targets[0]): node.lineno
+        for node in assignments
+        if "mark.thorough" in ast.unparse(node.value)
     }
-    tests = [node for node in ast.walk(tree) if getattr(node, "name", None) and node.name.startswith("test_")]
-    for test in tests:
-        decorators = [ast.unparse(decorator) for decorator in test.decorator_list]
-        is_marked = any(mark in marks or mark.startswith("pytest.mark.thorough") for mark in decorators)
-        if is_marked or "pytestmark" in marks or SKIPS_WITHOUT_THOROUGH.search(ast.unparse(test)):
-            yield test.name
+    if "pytestmark" in aliases:
+        yield aliases["pytestmark"]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.If) and names_switch(node.test) and LEAVES_OUT.search(ast.unparse(node)):
+            yield node.lineno
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("skipif") and names_switch(node):
+            yield node.lineno
+        for decorator in getattr(node, "decorator_list", ()):
+            mark = ast.unparse(decorator)
+            if mark in aliases or mark.startswith("pytest.mark.thorough"):
+                yield decorator.lineno
 
 
-def test_each_way_to_leave_a_test_out_is_noticed():
+def names_switch(node):
+    return "thorough" in ast.unparse(node).lower()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "FURTHER = pytest.mark.thorough('')\n@FURTHER\ndef test_it(): ...",
+        "@pytest.mark.thorough('')\nasync def test_it(): ...",
+        "pytestmark = [pytest.mark.slow, pytest.mark.thorough('')]",
+        "@pytest.mark.skipif(not os.environ.get('COMITY_THOROUGH'), reason='')\ndef test_it(): ...",
+        "def test_it(thorough):\n if not thorough:\n  pytest.skip('')",
+        "def test_it(thorough):\n if not thorough:\n  return\n check()",
+        "def test_it(thorough):\n if thorough:\n  assert check()",
+        "@pytest.fixture\ndef engine(thorough):\n if not thorough:\n  pytest.skip('')\n return start()",
+        "if THOROUGH:\n def test_it(): ...",
+    ],
+)
+def test_each_way_to_leave_a_test_out_is_noticed(text):
+    assert list(gates(text))
+
+
+def test_further_seeds_are_allowed():
     text = """
 FURTHER = pytest.mark.thorough("")
-@FURTHER
-def test_alias(): ...
-@pytest.mark.thorough("")
-async def test_mark(): ...
-def test_skip(thorough):
-    if not thorough:
-        pytest.skip("")
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=FURTHER)])
-def test_seeds(seed): ...
+def test_seeds(seed, thorough):
+    for size in range(100 if thorough else 3):
+        assert check(seed, size)
 """
-    assert list(left_out_of_ci(text)) == ["test_alias", "test_mark", "test_skip"]
+    assert list(gates(text)) == []
+
+
+def test_no_test_or_fixture_needs_the_switch():
+    paths = [path for path in TESTS.rglob("*.py") if path.relative_to(TESTS).parts[0] not in EXEMPT]
+    texts = {path: path.read_text(encoding="utf-8") for path in paths}
+    switched = {path: text for path, text in texts.items() if "thorough" in text.lower()}
+    assert [f"{path}:{line}" for path, text in switched.items() for line in gates(text)] == []
+
+
+def test_each_matrix_has_a_case_in_ci(request):
+    """It sees the collected tests, and so all of them in CI. A choice of cases says nothing about their matrix."""
+    if request.config.option.markexpr or request.config.option.keyword:
+        pytest.skip("some cases are deselected")
+    items = request.session.items
+    in_ci = {(item.path, item.originalname) for item in items if not item.get_closest_marker("thorough")}
+    assert [item.nodeid for item in items if (item.path, item.originalname) not in in_ci] == []
 
 
 def test_ci_runs_every_test_of_a_threat():
     groups = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
     named = {name for group in groups.values() for threat in group for name in threat["tests"]}
-    left_out = set()
-    for path in TESTS.rglob("test_*.py"):
+    texts = [path.read_text(encoding="utf-8") for path in (TESTS / "neighbours").glob("test_*.py")]
+    for path in (TESTS / "released").glob("test_*.py"):
         text = path.read_text(encoding="utf-8")
-        if path.parent.name == "neighbours":
-            left_out.update(re.findall(r"def (test_\w+)\(", text))
-        elif "thorough" in text:
-            left_out.update(left_out_of_ci(text))
-    assert sorted(named & left_out) == []
+        tests = [node for node in ast.parse(text).body if getattr(node, "name", "").startswith("test_")]
+        texts += [source for source in map(ast.unparse, tests) if any(gates(source))]
+    assert sorted(named.intersection(re.findall(r"def (test_\w+)\(", "".join(texts)))) == []
 
 
 def test_ci_runs_the_whole_contract_of_outputs():
