@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 
 import dagster as dg
 import duckdb
@@ -169,6 +169,7 @@ def in_duckdb(sql):
     return sql.replace("::pair", f"::struct{TYPES['pair']}").replace("::wards", f"::{TYPES['wards']}")
 
 
+@cache
 def table_of(sql):
     with duckdb.connect(config={"arrow_lossless_conversion": "::json" in sql}) as connection:
         return pa.table(connection.sql(in_duckdb(sql)))
