@@ -128,7 +128,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
     _require(figures.digest == recorded, "the answers give other figures than the asker has recorded")
-    cuts = {site: records.offer(site).body.cut or 0 for site in answers}
+    cuts = {site: records.offer(site).body.cut for site in answers}
     return PooledReport(report, question, terms, version.id, pooled, cuts)
 
 

@@ -167,7 +167,7 @@ def _admit_answer(
     offer = offer_behind(core.holdings, answer)
     if offer is None:
         return SiteAnswer("working", "the record of its offer has not arrived")
-    cut = offer.body.cut or 0
+    cut = offer.body.cut
     if not form.intent:
         return SiteAnswer("answered", asset=asset, cut=cut)
     intent = id_in_form(form.intent, "intent")

@@ -91,7 +91,7 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
         tuple(sorted(set(form.askers))),
         form.approval or None,
         tuple(form.lacks),
-        cut=core.clock.now() if form.cut else None,
+        cut=core.clock.now() if form.cut else 0,
     )
     try:
         return msgspec.convert(msgspec.structs.asdict(offer), Offer), memory is None

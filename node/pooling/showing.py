@@ -65,7 +65,7 @@ def _offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
         lacks=list(body.lacks),
         ended=why_ended(core.holdings, offer, core.clock.now()),
         loss_accepted=max((loss.header.at for loss in losses), default=0),
-        cut=body.cut or 0,
+        cut=body.cut,
     )
 
 

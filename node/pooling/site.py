@@ -113,7 +113,7 @@ class Site:
                     failure_of(done) or f"the memory of {form.table} is whole, so there is no loss to accept"
                 )
             own_form = (await service.call(offers.data_behind, core, self.home, offer)).form
-            cut = await service.call(core.clock.now) if own_form.cut else None
+            cut = await service.call(core.clock.now) if own_form.cut else 0
             body = msgspec.structs.replace(offer.body, forgets=True, cut=cut)
             data = await service.call(offers.data_of, core, self.home, own_form, body)
             # The record comes first: no memory begins anew without it.

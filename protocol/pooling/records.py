@@ -60,7 +60,7 @@ class Offer(Form, frozen=True):
     approval: ClassName | None = None
     lacks: Annotated[tuple[Name, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     forgets: bool = False
-    cut: Timestamp | None = None
+    cut: Timestamp = 0
     critical: tuple[ShortText, ...] = ()
 
 

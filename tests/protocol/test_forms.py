@@ -66,6 +66,14 @@ def test_every_optional_field_is_empty_by_default() -> None:
                 assert made in (None, 0, False, "", b"", (), {}), (form, field.name)
 
 
+def test_no_optional_number_can_be_written_as_zero() -> None:
+    """Beside None, 0 would be a value. A reader that does not know the field refuses it as empty."""
+    for form in FORMS:
+        for field in fields_of(form):
+            kinds = field.type.types if isinstance(field.type, mi.UnionType) and not field.required else ()
+            assert all(kind.ge for kind in kinds if isinstance(kind, mi.IntType)), (form, field.name)
+
+
 def test_none_is_never_written() -> None:
     for form in FORMS:
         for field in fields_of(form):
