@@ -84,6 +84,16 @@ def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
     assert study.north.comity("share") == []
 
 
+def test_an_own_asset_whose_name_looks_like_a_partners_is_not_waited_for(here, tmp_path):
+    north = here.member(NORTH)
+    here.found("home", [north], policy({"*/**": "internal"}))
+    place = {"home": north.home, "store": tmp_path}
+    make(f"{NORTH}/v2.0/orders", **place)
+    error = refusal(comity.step(inputs=["v2.0/orders"], outputs=["next"], wait_max_s=1, **place).__enter__)
+    assert f"Name it with your domain: {NORTH}/v2.0/orders" in str(error)
+    assert not error.retryable
+
+
 def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
     north = shared_study(here, policy({"*/released": "health"}), shares=False).north
     for words, told in (

@@ -195,14 +195,23 @@ def _column_line(verdict: Verdict, column: str) -> str:
     elif copies:
         answer = f"{asset} has no column {name}."
     else:
-        cause = "no rule drops it, so an input lacks it or the step left it out"
-        if not verdict.declared and verdict.effects:
-            cause = "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
-        cause = "Comity saw the table without it" if verdict.is_checked else cause
-        cause = cause if is_declared else undeclared
+        cause = _cause_of_absence(verdict) if is_declared else undeclared
         answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
     invalidated = ["This version was invalidated."] if verdict.state is State.INVALIDATED else []
     return " ".join((answer, *copies, *invalidated))
+
+
+def _cause_of_absence(verdict: Verdict) -> str:
+    """Why a version lacks a column that no rule of the verdict names."""
+    if verdict.is_checked:
+        return "Comity saw the table without it"
+    if verdict.unnamed:
+        return "it is among the withheld columns that no record names, or the step's table lacked it"
+    if not verdict.declared and verdict.effects:
+        return (
+            "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
+        )
+    return "no rule drops it, so an input lacks it or the step left it out"
 
 
 def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:

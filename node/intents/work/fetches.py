@@ -31,6 +31,7 @@ from comity.node.intents.work.sealing_keys import given_before, record_release
 from comity.protocol.bodies.execution import Actuation, ShareRelease
 from comity.protocol.exchange.file_ranges import AskFiles, FileRange
 from comity.protocol.limits import FILE_RANGE_BYTES, INT_MAX, KEYS_MAX
+from comity.protocol.writing.spelling import assets_as_written
 
 # At the writer
 
@@ -160,8 +161,12 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
         permitted_reads.clear_or_renew(Request("own_key", core, permits=permits))
     for held in permits:
         version = held.core.holdings.get(ids[0], Actuation)
-        if version is not None:
-            return FileRequest(held, version.member, AskFiles(held.permit.id, ids, form.offset))
+        if version is None:
+            continue
+        if version.member == core.identity.member:
+            text = f"it is your own asset. Name it with your domain: {assets_as_written(version.body.asset)}"
+            raise Refused("form_invalid", text, 422)
+        return FileRequest(held, version.member, AskFiles(held.permit.id, ids, form.offset))
     raise Refused("not_found", "no coalition of the step has such a version", 404)
 
 

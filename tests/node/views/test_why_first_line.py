@@ -11,6 +11,8 @@ import pytest
 import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
+from comity.node.cli.decisions.why_asset_states import State, Verdict
+from comity.node.cli.decisions.why_first_line import _column_line
 from comity.node.client import ColumnNoteForm, NodeClient, OutputForm, RefusalForm, StartForm
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
@@ -152,3 +154,8 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
         )
         assert (await first(house, "plain/b")).endswith("An earlier version is the newest on record.")
+
+
+def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
+    verdict = Verdict("orders", "orders", State.WRITTEN, columns=("days",), unnamed=2)
+    assert "among the withheld columns that no record names" in _column_line(verdict, "email")
