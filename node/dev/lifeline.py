@@ -75,10 +75,15 @@ def run(argv: Sequence[str]) -> int:
     def ended(_number: int, _frame: FrameType | None) -> None:
         raise SystemExit(1)
 
-    signal.signal(signal.SIGTERM, ended)
+    # A signal during the start waits: the program would stay, in a group that nobody knows.
+    early_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
     process = subprocess.Popen(list(argv), stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603  as asked
-    threading.Thread(target=_end_group_with_input, args=(process,), name="lifeline", daemon=True).start()
     try:
+        signal.signal(signal.SIGTERM, ended)
+        for number in early_signals:
+            signal.raise_signal(number)
+        threading.Thread(target=_end_group_with_input, args=(process,), name="lifeline", daemon=True).start()
         return process.wait()
     except (KeyboardInterrupt, SystemExit):
         _end_group(process)
@@ -86,6 +91,7 @@ def run(argv: Sequence[str]) -> int:
     finally:
         # Other processes of the group may still run.
         signal_group(process.pid, signal.SIGKILL)
+        process.wait()
 
 
 if __name__ == "__main__":

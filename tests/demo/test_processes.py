@@ -197,3 +197,27 @@ def test_a_worker_has_no_threads_when_it_forks() -> None:
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+SIGNALLED_DURING_THE_START = """
+import signal, subprocess, sys
+from comity.node.dev import lifeline
+
+start = subprocess.Popen
+
+def signalled(*arguments, **options):
+    process = start(*arguments, **options, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    print(process.pid, flush=True)
+    signal.raise_signal(signal.SIGTERM)
+    return process
+
+subprocess.Popen, lifeline.END_S = signalled, 0.1
+lifeline.run(["sleep", "5"])
+"""
+
+
+def test_a_lifeline_that_is_ended_while_its_program_starts_leaves_nothing():
+    command = [sys.executable, "-P", "-c", SIGNALLED_DURING_THE_START]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == 1
+    assert not Path("/proc", ended.stdout.strip()).exists()
