@@ -14,6 +14,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import name_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
 from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving
+from comity.protocol.writing.spelling import asset_spelled
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -52,24 +53,33 @@ class WeakSigns:
 
     Attributes:
         unread: the assets that no other asset reads. A file that such an asset writes is for somebody else.
+        read: the names of the other assets that the project materializes.
         managers: by asset, the key of its IO manager if others may read there.
     """
 
     unread: frozenset[dg.AssetKey] = frozenset()
     managers: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str])
+    read: frozenset[str] = frozenset()
+
+    def has_reader(self, name: str) -> bool:
+        """Return whether another asset in the code location reads the asset."""
+        return asset_spelled(name) in self.read
 
 
 def weak_signs(definitions: dg.Definitions) -> WeakSigns:
     shared: Mapping[str, Any] = definitions.resources or {}
     stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
     for assets in assets_defs_of(definitions):
-        read.update(dependency.asset_key for spec in assets.specs for dependency in spec.deps)
+        for spec in assets.specs:
+            # An asset that reads its own earlier partitions is not its own downstream reader.
+            read.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
         for key in assets.keys_by_output_name.values():
             name = assets.get_io_manager_key_for_asset_key(key)
             stores[key] = store_words(name, assets.resource_defs.get(name, shared.get(name)))
     elsewhere = managers_elsewhere(list(stores.values()))
     managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
-    return WeakSigns(frozenset(stores.keys() - read), managers)
+    names = frozenset(asset_spelled("/".join(key.path)) for key in stores.keys() & read)
+    return WeakSigns(frozenset(stores.keys() - read), managers, names)
 
 
 def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
