@@ -392,7 +392,7 @@ def remove_gate(op: dg.OpDefinition) -> None:
     op._compute_fn = before  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def _around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Put the decorated function around one of Dagster's, once per process. It gets Dagster's function first."""
 
     def place(governed: Callable[..., Any]) -> None:
@@ -417,19 +417,19 @@ def place_step_gates(stores: Stores) -> None:
     input in one place, and stores every output in one place. Steps without a gate are not looked at.
     """
 
-    @_around(plan_inputs, LOADING)
+    @around(plan_inputs, LOADING)
     def load(load: Any, manager: Any, context: dg.InputContext) -> Any:
         gate = gate_of(context.step_context.op_def)
         return load(manager if gate is None else _GatedManager(stores, gate, manager), context)
 
-    @_around(execute_step, PASSING)
+    @around(execute_step, PASSING)
     def pass_on(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
         gate = gate_of(context.op_def)
         bare = output if gate is None else stores.for_log(gate, context, output)
         with contextlib.nullcontext() if bare is output else _for_manager(context, output.metadata):
             yield from pass_on(context, bare)
 
-    @_around(execute_step, STORING)
+    @around(execute_step, STORING)
     def store(
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
@@ -451,14 +451,14 @@ def place_step_gates(stores: Stores) -> None:
         finally:
             stores.left(context)
 
-    @_around(execute_step, SAYING)
+    @around(execute_step, SAYING)
     def say(say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any) -> Iterator[Any]:
         gate = gate_of(step_context.op_def)
         if gate is not None:
             stores.stored(gate, output_context, output)
         yield from say(step_context=step_context, output_context=output_context, output=output, **others)
 
-    @_around(dg.OpExecutionContext, REPORTING)
+    @around(dg.OpExecutionContext, REPORTING)
     def report(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
         context = reporting.get_step_execution_context()
         gate = gate_of(context.op_def)
@@ -466,7 +466,7 @@ def place_step_gates(stores: Stores) -> None:
             gate = gate or _observation_gate_of(context.op_def)
         report(reporting, event if gate is None else gate.reported(context, event))
 
-    @_around(StepExecutionContext, FAILING)
+    @around(StepExecutionContext, FAILING)
     def fail(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
         gate = gate_of(context.op_def)
         if gate is not None:

@@ -38,6 +38,10 @@ ATTACHED: Final = "_metadata_accumulator"
 """The attribute of a step's context with the metadata that its function adds to outputs and assets."""
 IN_CHILD: Final = "_execute_command_in_child_process"
 """The function in which Dagster's default executor runs a step, in the step's own process."""
+CREATE_EXECUTOR: Final = "create_executor"
+"""The function that a run worker calls once, after it loads the definitions and before it starts any step."""
+EXECUTE_STEP: Final = "core_dagster_event_sequence_for_step"
+"""The generator that executes a step, from loading its inputs to storing its outputs."""
 
 _READ: Final = 0
 _KEPT: Final = -1
@@ -65,6 +69,10 @@ _NAMES: Final[Mapping[str, Mapping[str, int]]] = {
     "dagster._core.execution.plan.inputs": {LOADING: 2},
     "dagster._core.execution.plan.execute_step": {PASSING: 2, STORING: 3, SAYING: 5},
     "dagster._core.executor.child_process_executor": {IN_CHILD: _READ},
+    "dagster._core.execution.context_creation_job": {CREATE_EXECUTOR: 1},
+    "dagster._core.execution.plan.execute_plan": {EXECUTE_STEP: 1},
+    "dagster._core.definitions.node_definition:NodeDefinition": {"_tags": _KEPT},
+    "dagster:JobDefinition": {"all_node_defs": _READ},
     # IO managers
     "dagster:InputContext": {
         "_dagster_type": _KEPT,

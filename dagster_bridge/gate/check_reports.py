@@ -40,6 +40,8 @@ class CheckReports:
     reads: dict[AssetSlot, str]
     makes: frozenset[str] = frozenset()
     written: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
+    realm: str = ""
+    """The preview that the step runs in, if any."""
     _waiting: list[CheckForm] = field(default_factory=list[CheckForm])
     """Results for versions that are not made yet."""
     _failed_blocking: dict[str, str] = field(default_factory=dict[str, str])
@@ -96,7 +98,7 @@ class CheckReports:
     def _report(self, context: StepExecutionContext | None, form: CheckForm) -> None:
         """Send a result to the node. If the node does not record it, only a failed check stops the step."""
         try:
-            self.client.check(form)
+            self.client.check(replace(form, realm=self.realm))
         except NodeError as exc:
             if not form.passed:
                 what = f"that {form.check} failed in {form.asset} is not recorded"

@@ -16,7 +16,6 @@ A step runs in this order:
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections import OrderedDict
@@ -40,6 +39,7 @@ from comity.dagster_bridge.dagster_facts.leaving_signs import WeakSigns
 from comity.dagster_bridge.dagster_facts.pooling_ops import pools
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
+from comity.dagster_bridge.dagster_facts.run_previews import resolve_preview
 from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
 from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
@@ -87,7 +87,7 @@ from comity.steps.node_access.governed_assets import may_govern, read_governed_a
 from comity.steps.node_access.launch_tickets import Requester, TicketFacts, authority, encoded_ticket
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment
+from comity.steps.node_access.preview_choice import PREVIEW, PREVIEW_VARIABLE
 from comity.steps.project_stores.kept_content import DataPlace
 
 STEPS_MAX: Final = 1_024
@@ -95,6 +95,10 @@ STEPS_MAX: Final = 1_024
 _RUN_AGAIN: Final = (
     "When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same"
     " step of the same job with the same inputs. If a run materializes the inputs again, it needs new approvals."
+)
+_ALLOW_IGNORED: Final = (
+    "Comity: preview_writes='allow' is ignored, because this process loaded its definitions outside the run's preview"
+    f" and may be using production's stores. Set {PREVIEW_VARIABLE}=%s in this worker's environment."
 )
 _FAILED: Final = "failed"
 """The outcome of a run with a permitted step that failed in its own code."""
@@ -126,6 +130,8 @@ class GateOptions:
     """The assets whose declared columns Comity cannot check."""
     sources: Sources = field(default_factory=Sources, compare=False)
     weak_signs: WeakSigns = field(default_factory=WeakSigns, compare=False)
+    preview: str = ""
+    """The preview, such as `preview/pr-12`, or an empty string for production."""
 
 
 class _Attempt(NamedTuple):
@@ -280,8 +286,11 @@ class Gate:
         cached = self._cached_answer(context)
         with cached.lock:
             if not cached.asked:
-                if isinstance(self.options.home, LocalNode):
-                    begin_locally(context, self.options.home, self.options.unbound.previews)
+                options = self.resolve_options(context)
+                if options.unbound != self.options.unbound:
+                    context.log.warning(_ALLOW_IGNORED, options.preview.removeprefix(PREVIEW))
+                if isinstance(options.home, LocalNode):
+                    begin_locally(context, options.home, options.unbound.previews)
                 facts = self._facts(context)
                 if facts is not None:
                     cached.stated = facts.read
@@ -291,9 +300,31 @@ class Gate:
                 cached.asked = True
             return cached.step
 
+    def resolve_options(self, context: StepExecutionContext) -> GateOptions:
+        """Return the options for a step's run, which may be a preview even if this process was not started in one.
+
+        Raises:
+            StepRefused: the run's preview tag is invalid, or conflicts with this process's preview.
+        """
+        options = self.options
+        try:
+            preview = resolve_preview(context.dagster_run, options.preview)
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("facts_invalid", message=str(exc))]) from exc
+        if preview == options.preview:
+            return options
+        return replace(
+            options,
+            preview=preview,
+            credential="" if isinstance(options.home, LocalNode) else preview,
+            requester=None,
+            # Projects choose their stores from the environment, so this process has production's.
+            unbound=replace(options.unbound, previews="refuse"),
+        )
+
     def tables(self, context: StepExecutionContext) -> EngineTables:
         """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
-        home, refuses = self.options.home, self.options.unbound.previews == "refuse"
+        home, refuses = self.options.home, self.resolve_options(context).unbound.previews == "refuse"
         is_local = isinstance(home, LocalNode) and home.ruled and refuses and not in_test()
         return EngineTables(self.options.data, is_local or TRIAL in context.job_def.resource_defs)
 
@@ -336,13 +367,13 @@ class Gate:
     def _require_no_preview(self, context: StepExecutionContext, step: GovernedStep | None) -> None:
         """Raise `StepRefused` if a preview's step without a permit makes an asset, or stores where production does.
 
-        The step may run with `preview_writes="allow"`, or in a branch deployment of Dagster+.
+        The step may run with `preview_writes="allow"`, or under a local node's rules, which `begin_locally` enforces.
         """
-        preview = step.answer.apart if step is not None else self.options.credential
-        if not preview.startswith(PREVIEW):
+        options = self.resolve_options(context)
+        preview = step.answer.apart if step is not None else options.preview
+        if not preview.startswith(PREVIEW) or options.unbound.previews == "allow":
             return
-        has_own_stores = self.options.unbound.previews != "refuse"
-        if has_own_stores or is_branch_deployment(os.environ):
+        if isinstance(options.home, LocalNode) and options.home.ruled:
             return
         if outputs := sorted(assets_concerned(context)[0]):
             why = f"no policy is enforced for {', '.join(outputs)}, so it"
@@ -382,6 +413,7 @@ class Gate:
             StepError: the step is refused or still deferred, or it needs a decision and gets none.
         """
         step_key, began = context.step.key, self._clock()
+        options = self.resolve_options(context)
 
         def log_wait(answer: StepAnswer, needs: str, left_s: float) -> None:
             text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
@@ -392,7 +424,7 @@ class Gate:
                 self.client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
             )
             form, code = with_sources(
-                self._form(facts), self.options.code, listed(self.options.sources, facts.made)
+                self._form(facts, options), options.code, listed(options.sources, facts.made)
             )
             answer = decided(client, form, self.options.wait_max_s, log_wait, code.root)
         except (NodeUnreachableError, ConfigError) as exc:
@@ -414,7 +446,6 @@ class Gate:
             if answer.outcome == "restrict":
                 _lower_outcome(context, answer.outcome)
             # If no output is judged, only the governed inputs are verified.
-            options = self.options
             return GovernedStep(
                 client,
                 form,
@@ -439,10 +470,9 @@ class Gate:
             return governed is not None and governed.observes(facts.made)
         return False
 
-    def _form(self, facts: StepFacts) -> StepForm:
+    def _form(self, facts: StepFacts, options: GateOptions) -> StepForm:
         """The step's request. It acts under the first of: requester, preview, the run's ticket, given credential."""
-        options, form = self.options, facts.form
-        requester = options.requester
+        form, requester = facts.form, options.requester
         purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)
         if requester is not None:
             credential, ticket = requester.credential, self._ticket(requester, facts, purpose)

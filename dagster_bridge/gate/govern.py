@@ -29,6 +29,7 @@ from comity.dagster_bridge.dagster_facts.leaving_signs import weak_signs
 from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.reversibility import KeepsVersions, stores_of
+from comity.dagster_bridge.dagster_facts.run_previews import install_preview_hooks, tag_ops
 from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
 from comity.dagster_bridge.dagster_facts.version_check import check_dagster
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
@@ -51,7 +52,7 @@ from comity.steps.evidence.sources import sources_form
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.launch_tickets import Requester, who_asks
 from comity.steps.node_access.node_place import NodePlace, chosen_place
-from comity.steps.node_access.preview_choice import PREVIEW
+from comity.steps.node_access.preview_choice import PREVIEW, preview_of
 from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.disk.local_paths import local_path
 
@@ -115,6 +116,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         token=token,
         purpose=purposes_of(definitions, purpose),
         credential=credential,
+        preview=credential if credential.startswith(PREVIEW) else preview_of(os.environ),
         requester=requester,
         location=location,
         revision=revision,
@@ -132,7 +134,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
 
 def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
     """The definitions with the sensors that copy approved versions, unless nothing is copied from here."""
-    is_apart = isinstance(gate.options.home, LocalNode) or gate.options.credential.startswith(PREVIEW)
+    is_apart = isinstance(gate.options.home, LocalNode) or bool(gate.options.preview)
     if is_apart or is_step_process() or in_test():
         return definitions
     from comity.dagster_bridge.gate.copy_sensor import with_copy_sensors
@@ -203,6 +205,7 @@ def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
     """Gate every op, and tell the launcher. Outside notebooks, an op gated with other options raises `ConfigError`."""
     place_step_gates(ProjectStores())
     place_dbt_gate()
+    install_preview_hooks()
     for source in observed_sources(definitions):
         place_observation_gate(source, gate)
     for op in ops_of(definitions):
@@ -219,6 +222,7 @@ def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
         elif earlier_gate is not gate:
             # The last call knows all resources.
             earlier_gate.options.sources.update(gate.options.sources)
+    tag_ops(definitions, gate.options.preview)
     announce(definitions, _facts_for_launcher(definitions, gate))
 
 

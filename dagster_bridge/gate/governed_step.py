@@ -113,7 +113,9 @@ class GovernedStep(Course):
 
     def __post_init__(self) -> None:
         self._inputs_by_output = {output.asset: output.reads for output in self.form.outputs}
-        self.checks = CheckReports(self.client, self.reads, frozenset(self._inputs_by_output))
+        self.checks = CheckReports(
+            self.client, self.reads, frozenset(self._inputs_by_output), realm=self.answer.apart
+        )
 
     @property
     def withholds(self) -> bool:

@@ -8,7 +8,7 @@ it. It parses exactly the content that was hashed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
@@ -69,7 +69,7 @@ from comity.steps.storage.port import (
     StoredVersion,
     words_of,
 )
-from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
 
@@ -261,7 +261,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             values = _values_by_partition(context, name, obj, partitions)
             tables = {Slot(tuple(asset), partition): value for partition, value in values.items()}
             if judged is None:
-                self._store().write_ungoverned(tables)
+                self._store().write_ungoverned(tables, _find_preview(context.step_context) or IN_PLACE)
                 pickled.forget(context)
                 return
             output = StagedOutput(
@@ -272,7 +272,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             )
             with closing(output), noting_append(judged):
                 written = output.write()
-            pickled.forget(context)
+            if not judged.answer.apart or judged.unbound.previews == "allow":
+                # Otherwise, the pickled value is production's.
+                pickled.forget(context)
         except UnwritableError as exc:
             answer = judged.answer if judged is not None else None
             raise WriteRefused(f"{name} is not written: {exc}", [exc.cause], answer) from exc
@@ -380,7 +382,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                     version = reader.admitted(asset, partition, options.get(KEY_OF))
                     self._admitted(reader, asset, partition, version)
                 else:
-                    version = asset.find(partition)
+                    version = _find_ungoverned(asset, partition, _find_preview(_step_context(context)))
             except FileMissingError:
                 if not partition or not options.get(MISSING_ALLOWED):
                     raise
@@ -430,6 +432,22 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 def _step_of_op(context: StepExecutionContext) -> GovernedStep | None:
     gate = gate_of(context.op_def)
     return gate.step(context) if isinstance(gate, Gate) else None
+
+
+def _find_preview(context: StepExecutionContext | None) -> str:
+    """Return the preview that a step runs in, or an empty string if there is none."""
+    if context is None or in_test(context):
+        return ""
+    gate = gate_of(context.op_def)
+    return gate.resolve_options(context).preview if isinstance(gate, Gate) else ""
+
+
+def _find_ungoverned(asset: InputAsset[Any], partition: str, preview: str) -> StoredVersion[Any]:
+    """Return the preview's own version of an ungoverned table if there is one, and production's otherwise."""
+    if preview and isinstance(asset, StoredAsset):
+        with suppress(FileMissingError):
+            return asset.apart(preview).find(partition)
+    return asset.find(partition)
 
 
 def _input(store: Store, context: dg.InputContext) -> InputAsset[Any]:

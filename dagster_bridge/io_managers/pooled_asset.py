@@ -33,7 +33,6 @@ from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.course.asking import require_wait
 from comity.steps.course.errors import StepDeferred, StepRefused
-from comity.steps.node_access.preview_choice import PREVIEW
 from comity.steps.storage.port import Slot
 
 if TYPE_CHECKING:
@@ -166,12 +165,12 @@ def _production_gate(context: StepExecutionContext) -> Gate:
     gate = gate_of(context.op_def)
     if not isinstance(gate, Gate):
         raise ConfigError("these definitions are not governed: pass them through govern(defs)")
-    options = gate.options
+    options = gate.resolve_options(context)
     if isinstance(options.home, LocalNode) or TRIAL in context.job_def.resource_defs:
         raise ConfigError(
             "a developer's node has no sites to ask. Set COMITY_HOME to your organization's node"
         )
-    if options.credential.startswith(PREVIEW):
+    if options.preview:
         raise ConfigError(
             "a preview asks no site. Leave the asset out of the run: later assets read production's version"
         )

@@ -35,6 +35,7 @@ from comity.dagster_bridge.dagster_facts.instance import (
 from comity.dagster_bridge.dagster_facts.internals import location_of
 from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, assets_concerned, launch_facts
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY, Purposes
+from comity.dagster_bridge.dagster_facts.run_previews import resolve_preview, tag_run
 from comity.dagster_bridge.dagster_facts.step_facts import configuration_of, continued_run, resumed_runs
 from comity.dagster_bridge.gate.failures import OUTCOME
 from comity.dagster_bridge.launch.decision import PROCEED, Decision, decide, held, refused
@@ -76,6 +77,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.launch_tickets import authority
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of, node_place
+from comity.steps.node_access.preview_choice import PREVIEW
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace
@@ -128,8 +130,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             inner: {module: dagster_k8s, class: K8sRunLauncher, config: {...}}
 
     Executors such as `k8s_job_executor` find the settings of the inner launcher. Without `GovernedRunCoordinator`, a
-    run that would be held fails instead, and says what it needs. If a process ends during a launch, the run returns to
-    the queue after a minute.
+    run that would be held fails instead, and says what it needs. With the coordinator, a run whose launch was
+    interrupted returns to the queue after a minute.
 
     Args:
         inner: the launcher for permitted runs; otherwise Dagster's `DefaultRunLauncher`.
@@ -287,6 +289,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         instance = self._instance
         mark = f"{DECIDING} {secrets.token_hex(8)}"
         instance.add_run_tags(run.run_id, {LAUNCH_TAG: mark})
+        tag_run(instance, run)
         decision = self._ask(run, context.workspace)
         current = instance.get_run_by_id(run.run_id)
         if current is None or current.status != dg.DagsterRunStatus.STARTING:
@@ -345,7 +348,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             return refused("definitions_not_governed", message)
         if gate.asks_at_step or not facts.now:
             return PROCEED
-        form = _form_of(self._instance, run, gate, facts, holds=self._can_hold_runs())
+        try:
+            form = _form_of(self._instance, run, gate, facts, holds=self._can_hold_runs())
+        except ConfigError as exc:
+            return refused("facts_invalid", str(exc))
         return replace(self._decided(form, facts), facts=facts)
 
     def _decided(self, form: LaunchForm, facts: LaunchFacts) -> Decision:
@@ -479,7 +485,8 @@ def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
 def _form_of(
     instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
 ) -> LaunchForm:
-    credential, ticket = authority(gate.credential, ticket_in(run.tags))
+    preview = resolve_preview(run, gate.credential if gate.credential.startswith(PREVIEW) else "")
+    credential, ticket = authority(preview or gate.credential, ticket_in(run.tags))
     purposes = Purposes(gate.purpose, gate.purposes)
     return LaunchForm(
         orchestrator="dagster",

@@ -643,6 +643,9 @@ class CheckForm:
     passed: bool
     partition: str = ""
     severity: Literal["error", "warn"] = "error"
+    realm: str = ""
+    """The preview that ran the check, if any. Its result for a production version is not recorded, and the response
+    has an empty `observation`."""
 
 
 @dataclass(frozen=True, slots=True)

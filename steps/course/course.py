@@ -37,7 +37,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
+from comity.steps.node_access.preview_choice import PREVIEW, preview_of
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import kept_in
@@ -150,14 +150,13 @@ class Course:
 
         Raises:
             StepRefused: the permit lacks or excludes an output. Or a preview has outputs and no permit, so it would
-                replace production's data. A branch deployment of Dagster+ passes, because it has its own stores.
+                replace production's data.
         """
         if self.has_permit:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
         credential = self.form.credential
         preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
-        is_writing_preview = preview and self.form.outputs
-        if is_writing_preview and not is_branch_deployment(os.environ):
+        if preview and self.form.outputs:
             text = f"no policy covers these outputs, so {preview} would put them in the place of production's"
             raise StepRefused(
                 text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer

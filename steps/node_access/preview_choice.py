@@ -43,12 +43,17 @@ def preview_of(environment: Mapping[str, str]) -> str:
         number, branch = environment.get(PULL_REQUEST, ""), environment.get(BRANCH, "")
         named = f"pr-{number}" if number else branch
         name = re.sub(r"[^a-z0-9]+", "-", named.lower())[:NAME_CHARS_MAX].strip("-")
+    return parse_preview(name, PREVIEW_VARIABLE)
+
+
+def parse_preview(name: str, source: str) -> str:
+    """Convert a name such as `pr-12` to `preview/pr-12`. Raise `ConfigError`, mentioning `source`, if it is invalid."""
     realm = f"{PREVIEW}{name}"
     try:
         return msgspec.convert(realm, Realm)
     except msgspec.ValidationError as exc:
         raise ConfigError(
-            f"{name!r:.80} is not the name of a preview: set {PREVIEW_VARIABLE} to lower-case letters, digits and"
+            f"{name!r:.80} is not the name of a preview: set {source} to lower-case letters, digits and"
             " hyphens, such as pr-12"
         ) from exc
 
@@ -60,5 +65,5 @@ def require_filled(environment: Mapping[str, str], variable: str, unset: str) ->
 
 
 def is_branch_deployment(environment: Mapping[str, str]) -> bool:
-    """Whether Dagster+ runs a process for a branch. Projects already give such deployments stores of their own."""
+    """Whether Dagster+ runs a process for a branch."""
     return environment.get(IS_BRANCH, "") not in ("", "0")

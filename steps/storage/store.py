@@ -127,10 +127,10 @@ class Store(ABC):
             return self.in_place.adopt(value)
         return self.in_place.prepare(with_kind(returned_table(value), kind_of(value)))
 
-    def write_ungoverned(self, tables: Mapping[Slot, object]) -> None:
-        """Put tables in place that no policy covers. They get no record."""
+    def write_ungoverned(self, tables: Mapping[Slot, object], folder: str = IN_PLACE) -> None:
+        """Write tables that no policy covers, in place or to a preview's folder. They get no record."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
         for some in portions(prepared, lambda pair: pair[1]):
-            with self.in_place.together() as storage:
+            with self.storage(folder).together() as storage:
                 for slot, table in some:
                     storage.put(slot, table)

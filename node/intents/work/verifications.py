@@ -26,6 +26,7 @@ from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.verified import AnyRecord, only
 
 
@@ -94,6 +95,9 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
     slot = (asset_id(core, form.asset), form.partition)
     if version is None or (version.body.asset, version.body.partition) != slot:
         raise Refused("not_found", f"this node holds no version {form.actuation[:16]} of {slot[0]}", 404)
+    if form.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
+        # A pull request's check must neither block a production version nor lift a block.
+        return CheckAnswer("", counts=False)
     outcome = "passed" if form.passed else "failed" if form.severity == "error" else "observed"
     parameters: dict[str, int | str] = {"check": form.check, "severity": form.severity}
     now = core.clock.now()

@@ -94,9 +94,9 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
     result = dagster_runs.materialize(node, *project())
     assert "no policy is enforced for plain" in failure(result, "plain")[0]
     assert dagster_runs.materialize(node, *project(), preview_writes="allow").success
-    # Projects that Dagster+ deploys for branches run there as before.
+    # Dagster+ does not provide separate stores for branch deployments.
     monkeypatch.setenv("DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT", "1")
-    assert dagster_runs.materialize(node, *project()).success
+    assert not dagster_runs.materialize(node, *project()).success
     # Comity's IO managers keep values that are no tables in Dagster's own store, which does not know previews.
     node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
     governed = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))}
