@@ -480,6 +480,9 @@ class Gate:
             credential, ticket = authority(options.credential, form.ticket)
         return replace(
             form,
+            outputs=[
+                replace(out, has_reader=options.weak_signs.has_reader(out.asset)) for out in form.outputs
+            ],
             code=options.code.digest,
             location=options.location or form.location,
             revision=options.revision,

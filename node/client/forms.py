@@ -125,6 +125,8 @@ class OutputForm:
     """Whether nobody will compare the output with `columns`. It then also has the classed columns of its inputs."""
     sign: str = ""
     """Why the asset seems to leave the organization, by more than its name. A closed policy then needs its entry."""
+    has_reader: bool | None = None
+    """Whether another asset in the step's code location reads the output. None if the step has no asset graph."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -567,6 +569,8 @@ class ActuationAnswer:
     """The same for the further versions, in their order, up to the first that was not recorded."""
     not_shared: list[TermForm] = field(default_factory=list[TermForm])
     """If the asset is shared: why some or all recipients cannot fetch these versions."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings about the recorded asset, for the step's log."""
 
 
 @dataclass(frozen=True, slots=True)
