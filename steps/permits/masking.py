@@ -91,7 +91,9 @@ class BatchMasker:
         table = with_persons(table, self._groups)
         for change in self.changes:
             if change.code not in CONDITIONS and change.column in table.column_names:
-                column = _replaced_column(table.column(change.column), change, self._values)
+                column = _replaced_column(
+                    _retype_empty(table.column(change.column), change), change, self._values
+                )
                 table = _with_column(table, change.column, column)
         return table
 
@@ -135,6 +137,17 @@ def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) ->
     except pa.ArrowException:
         raise unfit(change, f"its type is {column.type}") from None
     return function(encoded.dictionary).take(encoded.indices)
+
+
+def _retype_empty(column: Any, change: Change) -> Any:
+    """Treat an empty float column as text if a change needs that. pandas uses floats when it has no value to go by."""
+    if len(column) or not pa.types.is_float64(column.type):
+        return column
+    try:
+        (fixed_value if change.code == FIXED else require_fit)(column.type, change)
+    except UnwritableError:
+        return column.cast(pa.string())
+    return column
 
 
 def _replaced_column(column: Any, change: Change, values: PermitValues) -> Any:
