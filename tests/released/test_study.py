@@ -12,7 +12,7 @@ import sqlite3
 import tarfile
 import time
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, chdir, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,19 +24,20 @@ import structlog
 import trio
 
 from agents import Holder
+from comity import step
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import controls
 from comity.node.home.home import Home
 from comity.node.opening import build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA
-from comity.protocol.errors import StoreError
+from comity.protocol.errors import ComityError, StoreError
 from comity.protocol.sealing import MAGIC
 from command_line import comity
 from houses import inhabited, short_folder
 from older_stores import no_cursors, sql
 from released_pipeline import Pipeline, post
-from studies import Member, studies
+from studies import Member, eventually, studies
 from waiting import Wait
 
 pytestmark = [
@@ -44,6 +45,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
 ]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
+SIXTH = "ff3d8104"
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -443,6 +445,80 @@ def test_offers_withhold_what_their_memory_withheld(study: Study) -> None:
         assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
 
 
+@pytest.mark.parametrize("study", [SIXTH], indirect=True)
+def test_shares_closed_exports_data_cuts_and_renewals_survive_the_upgrade(study: Study) -> None:
+    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 6
+    move_offered_files(study.folder)
+    members = [Member(f"{name}.example", study.folder / name) for name in ("clinic", "practice", "institute")]
+    with studies() as here:
+        for member in members:
+            here.start(member)
+        for member in members:
+            here.until_all(member, "study")
+        look_again(study)
+        check_shares(study)
+        check_closed_exports(study)
+        check_data_cuts(study, asker=members[-1])
+
+        study.comity("audit --coalition study --after study-report --out later-report")
+        verified = study.comity("verify later-report --after study-report --roots study-roots.toml")
+        assert (verified["continues"], verified["enforced"], verified["gap"]) == (True, True, None)
+        check_renewed_credential(study)
+
+
+def check_shares(study: Study) -> None:
+    """Fetch the versions that 0.5.0 stored. `--to` still excludes the practice from one share."""
+    fetched = study.made["tables"]["fetched"]
+    institute = study.pipeline("institute")
+    assert institute.run("survival", "all_days").success
+    assert institute.names["READ"] == fetched
+    asset, home = "clinic.example/partner_export", study.folder / "practice"
+    with (
+        pytest.raises(ComityError, match="share"),
+        step(inputs=[asset], outputs=["survival"], home=home, store="practice-tables") as excluded,
+    ):
+        excluded.read(asset)
+
+
+def check_closed_exports(study: Study) -> None:
+    """Add a column upstream. Neither the local export nor the share gains it."""
+    tables, project = study.made["tables"], study.folder / "project"
+    with chdir(project):
+        clinic = Pipeline(project / "definitions.py", study.folder, EXTRA_COLUMN="diagnosis")
+        assert clinic.run("patients", "registry_export", "partner_export").success
+    assert "diagnosis" in pd.read_parquet("clinic-tables/patients.parquet")
+    assert pd.read_parquet("clinic-tables/registry_export.parquet").to_dict("list") == tables["export"]
+    lineage = "lineage show clinic.example/partner_export"
+    eventually(lambda: study.comity(lineage, "institute")["actuations"][0]["generation"] == 2)
+    institute = study.pipeline("institute")
+    assert institute.run("survival").success
+    assert institute.names["READ"]["survival"] == tables["fetched"]["survival"]
+
+
+def check_data_cuts(study: Study, asker: Member) -> None:
+    """Each site's file has 100 patients, of whom 80 are in the cut."""
+    (row,) = asker.comity("pool", "SELECT count(*) AS visits FROM visits", "--wait", 30)["rows"]
+    assert (row["visits"], row["exact"]) == (160, True)
+    table_one = ("--describe", "visits", "--by", "sex", "--columns", "ward,days")
+    asker.comity("pool", *table_one, "--wait", 30, "--proof", "later.proof")
+    before = study.made["said"]["verify table-one.proof --roots study-roots.toml"]
+    after = study.comity("verify later.proof --roots study-roots.toml")
+    assert (after["cuts"], after["pooled"]["rows"]) == (before["cuts"], before["pooled"]["rows"])
+
+
+def check_renewed_credential(study: Study) -> None:
+    """Revoking the renewal also revokes the original, because the two are still linked."""
+
+    def list_statuses() -> dict[str, str]:
+        rows = study.comity("credential list --coalition study --member clinic.example")
+        return {row["credential"]: row["state"] for row in rows}
+
+    original = study.made["ids"]["original_credential"]
+    (renewal,) = list_statuses().keys() - {original}
+    study.comity(f"credential revoke {renewal} --coalition study")
+    assert list_statuses() == {original: "revoked", renewal: "revoked"}
+
+
 async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
     comity(
         "node", "restore", "clinic.backup", "restored", "--organization-key", "clinic/keys/organization.pem"
@@ -461,7 +537,7 @@ async def test_a_backup_makes_a_node_that_goes_on(study: Study) -> None:
         await trio.to_thread.run_sync(people)
 
 
-@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH], indirect=True)
+@pytest.mark.parametrize("study", [THIRD, FOURTH, FIFTH, SIXTH], indirect=True)
 def test_reports_verify_at_any_time(study: Study, monkeypatch: pytest.MonkeyPatch) -> None:
     said = {words: said for words, said in study.made["said"].items() if words.startswith("verify ")}
     assert len(said) >= 3

@@ -45,6 +45,7 @@ from world import FOUR
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FIRST, SECOND, THIRD, FOURTH, FIFTH = "b058463", "9728908", "19b90f8f", "d07f2370", "8a8ae316"
+SIXTH = "ff3d8104"
 
 
 @pytest.fixture(params=[FIRST])
@@ -220,7 +221,13 @@ def upgrade_the_rules(members: list[Organization]) -> None:
 
 @pytest.mark.parametrize(
     ("released", "edition"),
-    [(SECOND, Edition.SECOND), (THIRD, Edition.THIRD), (FOURTH, Edition.FOURTH), (FIFTH, Edition.FIFTH)],
+    [
+        (SECOND, Edition.SECOND),
+        (THIRD, Edition.THIRD),
+        (FOURTH, Edition.FOURTH),
+        (FIFTH, Edition.FIFTH),
+        (SIXTH, Edition.SIXTH),
+    ],
     indirect=["released"],
 )
 def test_members_of_a_later_release_upgrade_one_by_one(
