@@ -1,6 +1,6 @@
 """Verifies the proof of a pooled query: the records, and then the figures, which are pooled again.
 
-Spec: docs/spec/pooling.md section 7.
+Spec: docs/spec/proofs.md section 6.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import msgspec
 
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
+from comity.attestation.judgement.claims import ReadableRecord, read_version
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.deciding.editions import Edition
@@ -38,7 +39,8 @@ from comity.protocol.writing.body_decoding import B, DecodedRecord, decoded
 class PooledReport:
     """A verified proof. `version` is the id of the record of the `pooled` figures.
 
-    `cuts` has the time of the data cut in each site's offer, or 0.
+    `cuts` has the time of the data cut in each site's offer, or 0. `omitted_sites` were asked, but the recorded
+    result neither includes them nor lists them as missing. `pooled` is then corrected to count them as missing.
     """
 
     records: Report
@@ -47,6 +49,7 @@ class PooledReport:
     version: bytes
     pooled: Pooled
     cuts: Mapping[str, int]
+    omitted_sites: tuple[str, ...] = ()
 
 
 def _require(holds: object, otherwise: str) -> None:
@@ -79,7 +82,11 @@ class _Records:
         """A member's version for the question, and its intent."""
         question = self.question
         asset = asset_of(member, kind, question.body.table, self.bundle.coalition, question.id)
-        versions = [target for target in self.targets(Actuation) if target.body.asset == asset]
+        versions = [
+            target
+            for target in self.targets(Actuation)
+            if (target.member, target.body.asset) == (member, asset)
+        ]
         _require(len(versions) == 1, f"the proof does not have exactly one version of {asset}")
         intent = self.get(versions[0].body.intent, Intent).body
         _require(versions[0].header.outcome == "promoted", f"{asset} was discarded")
@@ -90,6 +97,13 @@ class _Records:
     def offer(self, site: str) -> DecodedRecord[Offer]:
         """The offer under which a site has answered."""
         return self.get(offer_named(self.version(site, ANSWERS)[1].code.revision), Offer)
+
+    def find_permitted_inputs(self, version: Actuation) -> frozenset[bytes]:
+        """Return the inputs that a quorum signed for a version. Its writer can list fewer in the version itself."""
+        intent, permit = self.get(version.intent, Intent), self.get(version.permit, Permit)
+        records: dict[bytes, ReadableRecord] = {intent.id: intent, permit.id: permit}
+        permitted = read_version(version, records.get)
+        return frozenset() if permitted is None else permitted.group.all_inputs()
 
     def terms_for(self, version: Actuation) -> Terms:
         """The terms of the question, which were in force when a version was permitted."""
@@ -123,13 +137,25 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     _require(proof.answers.keys().isdisjoint(proof.missing), "a site is missing, and has answered")
     inputs = {records.version(site, ANSWERS)[0].id for site in proof.answers}
     _require(inputs == set(version.body.inputs), "the pooled version was made from other answers")
+    omitted = tuple(sorted(set(question.body.sites).difference(proof.answers, proof.missing)))
+    _require(
+        not (omitted and question.body.fixed_sites),
+        f"the proof omits {', '.join(omitted)}: every site that was asked must have an answer or be listed as missing",
+    )
+    _require(
+        inputs == records.find_permitted_inputs(version.body),
+        "the result's permit covers other answers than the proof contains",
+    )
     answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
     pooled = pool_answers(terms, answers, proof.missing)
     figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
     _require(figures.digest == recorded, "the answers give other figures than the asker has recorded")
+    if omitted:
+        # An honest proof from 0.5 or earlier can omit sites, but so can a rewritten one. Neither is reported as exact.
+        pooled = pool_answers(terms, answers, (*proof.missing, *omitted))
     cuts = {site: records.offer(site).body.cut for site in answers}
-    return PooledReport(report, question, terms, version.id, pooled, cuts)
+    return PooledReport(report, question, terms, version.id, pooled, cuts, omitted)
 
 
 def _verified_answer(records: _Records, site: str, file: FiguresFile) -> Answer:

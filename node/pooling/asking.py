@@ -56,7 +56,7 @@ def _refused(message: str, hint: str = "") -> Refused:
 
 
 def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> QuestionRecord:
-    """Sign a question, unless an equal one is open for these sites.
+    """Sign a question, unless an equal one is open for exactly these sites.
 
     Raises:
         Refused: `question_refused`, or the credential or the purpose is wrong.
@@ -71,9 +71,12 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     require_purpose(core, purpose, credential.body)
     terms = terms_digest(tables_in_force(core.holdings)[form.table])
     sites = tuple(sorted(set(form.sites or offering)))
-    body = Question(NO_SALT, form.table, terms, form.sql, purpose, credential.id, sites, now + QUESTION_S_MAX)
+    expires = now + QUESTION_S_MAX
+    body = Question(
+        NO_SALT, form.table, terms, form.sql, purpose, credential.id, sites, expires, fixed_sites=True
+    )
     earlier = questions(core, since=now + LEFT_S_MIN - QUESTION_S_MAX, asker=core.identity.member)
-    question = next((asked for asked in earlier if _covers_question(asked.body, body)), None)
+    question = next((asked for asked in earlier if _is_same_question(asked.body, body)), None)
     try:
         question = question or core.identity.author.write_verified(core.holdings.directory, body, now)
     except (LocalProtocolError, DecodeError) as exc:
@@ -86,11 +89,9 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     return question
 
 
-def _covers_question(earlier: Question, new: Question) -> bool:
-    fields = ("terms", "sql", "purpose", "credential")
-    if any(getattr(earlier, name) != getattr(new, name) for name in fields):
-        return False
-    return set(new.sites) <= set(earlier.sites)
+def _is_same_question(earlier: Question, new: Question) -> bool:
+    fields = ("terms", "sql", "purpose", "credential", "sites")
+    return all(getattr(earlier, name) == getattr(new, name) for name in fields)
 
 
 def own_question(core: CoalitionCore, question: str) -> QuestionRecord:

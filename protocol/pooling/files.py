@@ -1,6 +1,6 @@
 """The file of an answer or of pooled figures, and the proof that holds all answers to one question.
 
-Spec: docs/spec/pooling.md sections 4 and 7.
+Spec: docs/spec/proofs.md section 6.
 """
 
 from __future__ import annotations

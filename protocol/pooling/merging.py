@@ -2,7 +2,7 @@
 
 All arithmetic is in fractions, so every machine gets the same bytes.
 
-Spec: docs/spec/pooling.md.
+Spec: docs/spec/proofs.md sections 4 and 5.
 """
 
 from __future__ import annotations

@@ -65,7 +65,11 @@ class Offer(Form, frozen=True):
 
 
 class Question(Form, frozen=True):
-    """One `SELECT` for some sites, under a credential of the asker. `terms` is the digest of the table's terms."""
+    """One `SELECT` for some sites, under a credential of the asker. `terms` is the digest of the table's terms.
+
+    With `fixed_sites`, a proof must include each of `sites` or list it as missing. Releases up to 0.5 did not set the
+    field, and reused a question for a subset of its sites.
+    """
 
     salt: Salt
     table: Code
@@ -75,6 +79,7 @@ class Question(Form, frozen=True):
     credential: Digest
     sites: Annotated[tuple[MemberId, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     not_after: Timestamp
+    fixed_sites: bool = False
     critical: tuple[ShortText, ...] = ()
 
 

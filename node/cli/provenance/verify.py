@@ -192,6 +192,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         "votes_rejudged": report.votes_rejudged,
         "why_not_rejudged": report.why_not_rejudged,
         "targets": list(report.targets),
+        "writer_claims": ["outcome", *_WRITER_CLAIMS],
         "notes": list(report.notes),
         "crossed_into": list(report.crossed_into),
         "vouched": vouched_rows(report.vouched),
@@ -204,10 +205,19 @@ _EARLIER_ROOTS = (
     "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
     "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
 )
+_WRITER_CLAIMS = {
+    "seen": "According to the writer: {} A bundle cannot show that the table is unchanged.",
+    "sha256": "According to the writer, its file has the SHA-256 {}.",
+    "columns": "According to the writer, its columns are: {}.",
+    "withheld": "According to the writer, Comity withheld {}.",
+}
+"""The fields of a target that come from its materialization record, which no other member signs."""
+_WRITER_NOTE = (
+    "The coalition signed each version's permit. What a version contains, and that it was committed, is its writer's"
+    " own signed statement: the voters did not inspect the data."
+)
 _OF_TARGET = {
-    "sha256": "Its file has the SHA-256 {}.",
-    "columns": "Its columns: {}.",
-    "withheld": "Comity withheld {}.",
+    **_WRITER_CLAIMS,
     "restrictions": "The permits for it and its inputs asked to: {}.",
     "authors": "Its code was written by {}.",
     "reviewers": "Its code was reviewed by {}.",
@@ -253,8 +263,6 @@ def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -
         what = what.replace("promoted actuation", "committed version", 1)
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
-        if "seen" in target:
-            out.print(f"  {target['seen']} A bundle cannot show that the table is unchanged.")
         if "tier" in target:
             is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
             signed = ", and the attested context has signed it" if is_signed else ""
@@ -265,6 +273,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
         elif "rule" in target:
             out.print("  It proves nothing against anybody.")
+    if any(target["kind"] == "actuation" for target in report.targets):
+        out.print(_WRITER_NOTE)
     for row in vouched_rows(report.vouched):
         out.print(f"Recognised: {vouched_sentence(row)}.")
     for asset in report.crossed_into:

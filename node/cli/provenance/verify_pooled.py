@@ -14,6 +14,12 @@ from comity.node.cli.terminal.words import short, when
 from comity.protocol.pooling.figure_tables import FigureTable, cut_dates, cut_notes, figure_table
 from comity.protocol.pooling.files import read_proof
 
+_LIMITATIONS = (
+    "The proof does not cover arithmetic on these figures, HAVING and ORDER BY, or whether a site's data are true.",
+    "Verification does not compare the question's SQL with the plan that the sites signed.",
+    "It does not check approvals, or whether an answer was later withdrawn or replaced.",
+)
+
 
 def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
     report = verify_proof(read_proof(data), pinned, ENGINES)
@@ -31,9 +37,11 @@ def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
         "purpose": question.body.purpose,
         "asked": list(question.body.sites),
         "sites": list(report.pooled.sites),
+        "omitted_sites": list(report.omitted_sites),
         "cuts": cut_dates(report.cuts),
         "version": report.version.hex(),
         "pooled": msgspec.to_builtins(report.pooled),
+        "limitations": list(_LIMITATIONS),
     }
     show(value, as_json, lambda out: _say(out, report, pinned, figures))
 
@@ -53,12 +61,23 @@ def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable
         out.print(f"These sites were asked, and are not in the result: {', '.join(absent)}.")
     if pooled.plan.where:
         out.print(Verbatim(f"They counted the rows with {pooled.plan.where}."))
-    out.print(f"Pooled again, their answers give the figures of version {short(report.version.hex())}:", "")
+    if report.omitted_sites:
+        out.print(
+            f"The asker's recorded result does not count {', '.join(report.omitted_sites)} as missing. Either the asker"
+            " used --sites with Comity 0.5 or earlier, or the result was altered. For an exact result, request a new"
+            " proof from an upgraded node.",
+            "With every asked site taken into account, the answers support only these figures:",
+            "",
+        )
+    else:
+        out.print(
+            f"Pooled again, their answers give the figures of version {short(report.version.hex())}:", ""
+        )
     rows = ([cell.text for cell in row] for row in figures.rows)
     table(out, figures.headings, rows, "No group has left any site.")
     out.print(
         "",
         *cut_notes(report.cuts),
         *figures.notes,
-        "The proof does not cover arithmetic on these figures, HAVING and ORDER BY, or whether a site's data are true.",
+        *_LIMITATIONS,
     )
