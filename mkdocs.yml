@@ -134,6 +134,7 @@ nav:
           - spec/sealing.md
           - spec/sharing.md
           - spec/pooling.md
+          - spec/proofs.md
           - spec/invitations.md
           - spec/steps.md
           - spec/events.md

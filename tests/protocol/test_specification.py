@@ -60,6 +60,7 @@ PAGES = (
     "sealing",
     "recognition",
     "pooling",
+    "proofs",
 )
 NAMED = {
     MemberId: "member",

@@ -357,12 +357,8 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
     if claim is None or made.header["member"] != intent.header["member"]:
         raise Bad("not_permitted", made.id)
     group = intent.body["classes"][claim["index"]]
-    if columns := group.get("columns"):
-        permitted = {columns[i] for i in indices(claim["extent"], "columns") if i < len(columns)}
-        need(permitted.issuperset(made.body["content"].get("columns", [])), "column_not_permitted", made)
-    else:
-        keys = map(column_key, made.body["content"].get("columns", []))
-        need(keys_withheld(claim).isdisjoint(keys), "column_not_permitted", made)
+    columns = made.body["content"].get("columns", [])
+    need(all(is_allowed(name, group, claim) for name in columns), "column_not_permitted", made)
     inputs = {i for part in (group, *group["items"]) for i in part.get("inputs", [])}
     parents = {intent.body["classes"][i]["asset"] for i in group.get("parents", [])}
     for other in (bundle.find(i, "actuation") for i in made.body.get("inputs", []) if i not in inputs):
@@ -399,17 +395,40 @@ def is_signed_by(key: bytes, body: dict[str, Any]) -> bool:
     )
 
 
+def fold_case(name: str) -> str:
+    return "".join(c.casefold() if c <= "\u052f" or "\u1e00" <= c <= "\u1eff" else c for c in name)
+
+
 def column_key(name: str) -> bytes:
-    cased = (c.casefold() if c <= "\u052f" or "\u1e00" <= c <= "\u1eff" else c for c in name)
-    return hashlib.sha256("".join(cased).encode()).digest()[:4]
+    return hashlib.sha256(fold_case(name).encode()).digest()[:4]
 
 
-def keys_withheld(claim: dict[str, Any]) -> set[bytes]:
+def compute_keys(name: str, endings: int = 4) -> set[bytes]:
+    """Return the keys of a name, its stems, and their wildcards (lineage.md section 6)."""
+    boundary = r"[\x00-@\[-`{-\x7f]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])"
+    words = list(filter(None, re.split(boundary, name)))[-4:]
+    keys = {column_key(name), *(column_key("\0" + "_".join(words[at:])) for at in range(len(words)))}
+    stem = re.fullmatch(r"(?s)(.+)(_x|_y|_left|_right|[_.:][0-9]{1,3})", name)
+    return keys | compute_keys(stem[1], endings - 1) if stem and endings else keys
+
+
+def is_allowed(name: str, group: dict[str, Any], claim: dict[str, Any]) -> bool:
+    """Apply row 11 of lineage.md section 3 to one column."""
+    columns = group.get("columns", [])
+    kept = {columns[i] for i in indices(claim["extent"], "columns") if i < len(columns)}
+    if group.get("listed"):
+        return fold_case(name) in map(fold_case, kept)
+    if columns:
+        return name in kept
     obliged = [each for each in claim.get("obligations", []) if each["code"] == "without_class"]
     classes = {each.get("parameters", {}).get("class") for each in obliged}
     entries = claim["state"].get("column_classes", [])
     joined = [each.get("keys", b"") for each in entries if each["column_class"] in classes]
-    return {keys[at : at + 4] for keys in joined for at in range(0, len(keys), 4)}
+    withheld = [{keys[at : at + 4] for at in range(0, len(keys), 4)} for keys in joined]
+    if not any(column_key(name) in keys for keys in withheld):
+        return True
+    exempting = column_key(f"\1{group['asset']}\0{name}")
+    return all(exempting in keys for keys in withheld if keys & compute_keys(name))
 
 
 def slot(body: dict[str, Any]) -> tuple[Any, ...]:

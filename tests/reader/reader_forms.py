@@ -172,18 +172,22 @@ FORM_TABLES = """
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
         releases?:Release[0-256] sealed?:class[0-256] recognises?:Recognition[0-32] tables?:Terms[0-64]
+        closed?:class[0-256] column_classes?:ColumnClass[0-10000]
     Terms: name:code columns:Column[1-10000] least_group:5-1000000 questions_per_day:1-1000000 person?:name
         askers?:member[0-13] approval?:class zeros?:boolean
     Column: name:name type:=boolean|date|decimal|float|integer|text key?:boolean measure?:boolean places?:0-9
-        values?:name[0-20000] edges?:decimal[0-256]
+        values?:name[0-20000] edges?:decimal[0-256] cutoffs?:decimal[0-8]
     Offer: table:code terms:digest not_after:time least_group:5-1000000 questions_per_day:1-1000000 memory:digest
-        askers?:member[0-13] approval?:class lacks?:name[0-10000] forgets?:boolean
+        askers?:member[0-13] approval?:class lacks?:name[0-10000] forgets?:boolean cut?:time
     Question: table:code terms:digest sql:sql purpose:code credential:digest sites:member[1-13] not_after:time
+        fixed_sites?:boolean
     Recognition: coalition:digest epoch_number:natural epoch:digest name:short made:time tier?:tier
         classes?:classes{0-1024} not_after?:time
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
-        unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000]
+        unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000] export?:Export
+    Export: any_column:boolean columns?:column[0-10000] plain?:column[0-10000] personal?:column[0-10000]
+        replaced?:column[0-10000] replaced_classes?:code[0-32] lifts?:short[0-256] withheld?:column[0-10000]
     ColumnClass: name:column column_class:code
     Purpose: name:code columns?:column[0-10000] ways?:code[0-8]
     OwnerPolicy: consents:Consent[0-64] rules?:rules
@@ -216,7 +220,7 @@ FORM_TABLES = """
         classes:ItemClass[1-1024] expires:time attempts_max:1-100
     ItemClass: asset:asset items:Item[1-10000] columns?:column[0-10000] inputs?:digest[0-10000]
         media_type?:short reversible?:boolean external_effect?:boolean parents?:natural[0-1024]
-        column_notes?:ColumnNote[0-10000] crossings?:Crossing[0-1024] source?:digest
+        column_notes?:ColumnNote[0-10000] crossings?:Crossing[0-1024] source?:digest listed?:boolean
     Crossing: origin:digest state:GovernanceState asset?:asset marked?:boolean vouched?:Vouched
     Vouched: coalition:digest state:GovernanceState
     ColumnNote: name:column classes?:class[0-32] sources?:column[0-10000] copy_of?:column[0-10000]

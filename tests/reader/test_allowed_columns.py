@@ -1,0 +1,51 @@
+"""The product and the second reader agree on which columns a claim allows (lineage.md section 3, row 11)."""
+
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from comity.attestation.judgement.claims import PermittedClass
+from comity.protocol.bodies.outcome import Extent, Obligation
+from comity.protocol.deciding.column_classes import ClassedColumns, exempting_key, key_in_policy
+from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.writing.encoding import encode
+from specimens import specimens
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(str(Path(__file__).parent))
+    reader = import_module("reader")
+
+NAMES = ["WARD", "email", "has_email", "ward"]
+
+
+@pytest.mark.parametrize(
+    ("listed", "columns", "other_class", "allowed"),
+    [
+        (True, ("ward", "email"), "born", ["WARD", "ward"]),
+        (True, (), "born", []),
+        (False, ("ward", "email"), "born", ["ward"]),
+        (False, (), "born", ["WARD", "has_email", "ward"]),
+        (False, (), "*email", ["WARD", "ward"]),
+    ],
+)
+def test_allowlists_and_exempting_keys(listed, columns, other_class, allowed):
+    group = replace(decode_body(specimens()["intent"]).classes[0], listed=listed, columns=columns)
+    personal = [key_in_policy("email"), key_in_policy("has_email"), exempting_key(group.asset, "has_email")]
+    entries = (
+        ClassedColumns("other", keys=key_in_policy(other_class)),
+        ClassedColumns("personal", keys=b"".join(sorted(personal))),
+    )
+    claim = decode_body(specimens()["permit"]).claims[0]
+    claim = replace(
+        claim,
+        extent=Extent(((0, 0),), ((0, 0),)),
+        state=replace(claim.state, column_classes=entries),
+        obligations=tuple(
+            Obligation(code="without_class", parameters={"class": entry.column_class}) for entry in entries
+        ),
+    )
+    assert [name for name in NAMES if not PermittedClass(group, claim).columns_beyond([name])] == allowed
+    forms = reader.decode(encode(group)), reader.decode(encode(claim))
+    assert [name for name in NAMES if reader.is_allowed(name, *forms)] == allowed

@@ -1,0 +1,287 @@
+"""The product and a verifier based on docs/spec/proofs.md agree on pooled proofs, including those an asker rewrites."""
+
+from __future__ import annotations
+
+import json
+import re
+import tarfile
+from importlib import import_module
+from pathlib import Path
+from random import Random
+from typing import Any, get_args
+
+import msgspec
+import msgspec.inspect as mi
+import pytest
+from msgspec.structs import replace
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import SigningKey
+from comity.node.home.home import Home
+from comity.node.opening import read_home_contents
+from comity.protocol.exchange.bundle import decode_bundle
+from comity.protocol.pooling.answer_checks import decode_answer_file
+from comity.protocol.pooling.figures import Answer, Cause, Number, Whole
+from comity.protocol.pooling.files import FiguresFile, read_proof
+from comity.protocol.pooling.merging import Pooled, pool_answers
+from comity.protocol.pooling.terms import Column, Terms
+from comity.protocol.writing.body_decoding import decode_body
+from command_line import comity
+from pooling import TOTAL, offer, roots, study, terms, visits
+from studies import INSTITUTE, NORTH, SOUTH, studies
+
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(str(Path(__file__).parent))
+    reader: Any = import_module("reader")
+    proofs: Any = import_module("reader_proofs")
+
+pytestmark = pytest.mark.xdist_group("pooled_proofs")
+NAMED_TYPES = {"whole": mi.type_info(Whole), "number": mi.type_info(Number), "cause": mi.type_info(Cause)}
+TERMS = Terms(
+    name="visits",
+    columns=(
+        Column("key", "decimal", key=True, places=1),
+        Column("dose", "float", measure=True, edges=("1", "2", "3")),
+    ),
+    least_group=5,
+    questions_per_day=1,
+    zeros=True,
+)
+GROUP_VALUES = {
+    "text": ["", "nan", "10", "9", 'é"\\/\b\t\n\f\r\x1f\x7f\u2028', "\uffff", "\U0001f600"],
+    "boolean": ["true", "false"],
+    "date": ["0001-01-01", "2024-02-29"],
+    "integer": ["-3", "9", "10", str(2**63 - 1), str(2**63 - 2)],
+    "decimal": ["-0.0", "-1.5", "9.0", "10.0"],
+    "float": ["-0", "3", "0.00001", "0.0001", "15e15", "-inf", "inf", "-nan"],
+}
+
+
+def describe_type(info: mi.Type, schema: dict[str, Any]) -> str:
+    """Return a type in the page's notation, and add the structs that it uses to `schema`."""
+    for name, named in NAMED_TYPES.items():
+        if info == named:
+            return name
+    match info:
+        case mi.StructType():
+            return describe_struct(info, schema)
+        case mi.LiteralType():
+            return " or ".join(f'`"{value}"`' for value in info.values)
+        case mi.UnionType():
+            return " or ".join(describe_type(part, schema) for part in info.types)
+        case mi.TupleType():
+            return f"[{', '.join(describe_type(part, schema) for part in info.item_types)}]"
+        case mi.VarTupleType():
+            item = describe_type(info.item_type, schema)
+            if isinstance(info.item_type, mi.UnionType | mi.VarTupleType):
+                item = f"({item})"
+            return f"array of {item}" + (f", at most {info.max_length:,}" if info.max_length else "")
+    return {mi.StrType: "string", mi.IntType: "integer", mi.BoolType: "boolean", mi.NoneType: "null"}[
+        type(info)
+    ]
+
+
+def describe_struct(info: mi.StructType, schema: dict[str, Any]) -> str:
+    name = info.cls.__name__
+    if name not in schema:
+        rows = [(f"`{info.tag_field}`", f'`"{info.tag}"`', "")] if info.tag else []
+        schema[name] = ("item" if info.array_like else "field", rows)
+        for field in info.fields:
+            default = "" if field.required else f"`{json.dumps(field.default)}`"
+            rows.append((f"`{field.encode_name}`", describe_type(field.type, schema), default))
+    return name
+
+
+def test_specified_schema_matches_the_code():
+    schema = {}
+    for root in (Answer, Pooled):
+        describe_type(mi.type_info(root), schema)
+    assert schema == proofs.SCHEMA
+    for name in ("whole", "number"):
+        assert f"| {name} | matches `{NAMED_TYPES[name].pattern[1:-2]}`" in proofs.PAGE
+    causes = " or ".join(f'`"{cause}"`' for cause in sorted(get_args(Cause)))
+    assert f"| cause | {causes} |" in proofs.PAGE
+
+
+def merge_with_both(table: Terms, answers: dict[str, Any], missing: list[str]) -> bytes:
+    decoded = {site: decode_answer_file(json.dumps(answer).encode()) for site, answer in answers.items()}
+    result = msgspec.json.encode(pool_answers(table, decoded, missing))
+    assert result == proofs.encode_json(proofs.merge(msgspec.to_builtins(table), answers, missing))
+    return result
+
+
+def test_specified_example_has_the_hashed_bytes():
+    north, south, result = re.findall(r"```json\n(.*)\n```", proofs.PAGE)
+    assert merge_with_both(TERMS, {NORTH: json.loads(north), SOUTH: json.loads(south)}, []) == result.encode()
+
+
+def generate_cells(random: Random) -> list[dict[str, Any]]:
+    def generate_count():
+        high, cause = random.choice(["7", "07", "12", None]), random.choice(get_args(Cause))
+        return {"type": "count", "low": "7", "high": high, "cause": cause}
+
+    def maybe_withhold(cell, *causes):
+        return random.choice([cell, cell, {"type": "withheld", "cause": random.choice(causes)}])
+
+    values, totals = str(random.randint(5, 13)), ["0", "1200", "0.050", "1e60", "3E-70", f"1.{'0' * 49}5"]
+    others = [
+        {"type": "sum", "total": random.choice(["", "-"]) + random.choice(totals), "values": values},
+        {"type": "sum", "total": random.choice(totals), "values": values},
+        {"type": "bins", "runs": [[last, generate_count()] for last in (random.randrange(3), 3)]},
+    ]
+    counts = [maybe_withhold(generate_count(), "threshold") for _ in range(3)]
+    return counts + [maybe_withhold(cell, "values", "earlier", "full") for cell in others]
+
+
+@pytest.mark.parametrize("kind", GROUP_VALUES)
+def test_specified_merge_gives_the_hashed_bytes(kind):
+    random = Random(kind)
+    figures = [{"column": "", "kind": "rows"}, {"kind": "persons"}]
+    figures += [{"column": "dose", "kind": name} for name in ("values", "sum", "squares", "bins")]
+    part = {
+        "figures": figures,
+        "table": "visits",
+        "columns": ["dose"],
+        "where": "",
+        "groups": [],
+        "parts": [],
+    }
+    plan = part | {"groups": [{"type": kind, "sql": '"key"'}], "parts": [part], "describes": kind == "text"}
+    for _ in range(25):
+        answers = {
+            site: {
+                "plan": plan,
+                "least_group": random.randint(5, 9),
+                "rows": [
+                    [[value], generate_cells(random)]
+                    for value in random.sample([None, *GROUP_VALUES[kind]], 2)
+                ],
+                "parts": [random.choice([[], [[[], generate_cells(random)]]])],
+                "no_others": random.random() < 0.5,
+                "one_row_each": random.random() < 0.5,
+            }
+            for site in random.sample([INSTITUTE, NORTH, SOUTH], random.randint(1, 3))
+        }
+        table = random.choice([TERMS, replace(TERMS, person="id")])
+        merge_with_both(table, answers, random.choice([[], [], ["west.example", "east.example"]]))
+
+
+def verify_with_both(proof: Path, roots_file: Path) -> dict[str, Any]:
+    verified = comity("verify", proof, "--roots", roots_file, "--json").json
+    assert verified["pooled"] == proofs.verify_proof(
+        proof.read_bytes(), reader.read_roots(roots_file.read_bytes())
+    )
+    return verified
+
+
+def extract_proof(release: str, name: str, folder: Path, coalition: str = "study") -> tuple[Path, Path]:
+    files = folder / name, folder / f"{coalition}-roots.toml"
+    with tarfile.open(Path(__file__).parents[1] / "released" / release / "study.tar.xz") as archive:
+        for file in files:
+            file.write_bytes(archive.extractfile(f"./{file.name}").read())
+    return files
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [("8a8ae316", "wards.proof"), ("ff3d8104", "table-one.proof"), ("ff3d8104", "partial.proof")],
+)
+def test_proofs_of_earlier_releases_verify(release, name, tmp_path):
+    assert verify_with_both(*extract_proof(release, name, tmp_path))["omitted_sites"] == []
+
+
+def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
+    proof, roots_file = extract_proof("ff3d8104", "one-site.proof", tmp_path)
+    verified = verify_with_both(proof, roots_file)
+    assert verified["pooled"]["missing"] == verified["omitted_sites"] == ["practice.example"]
+    ((_, (count,)),) = verified["pooled"]["rows"]
+    assert (count["low"], count["high"], count["exact"]) == ("80", None, False)
+    output = " ".join(comity("verify", proof, "--roots", roots_file).output.split())
+    assert "The asker's recorded result does not count practice.example as missing" in output
+    assert "does not compare the question's SQL with the plan" in output
+    assert "does not check approvals" in output
+
+
+def test_verify_attributes_the_content_of_a_version_to_its_writer(tmp_path):
+    bundle, roots_file = extract_proof("ff3d8104", "export.bundle", tmp_path, "own")
+    output = " ".join(comity("verify", bundle, "--roots", roots_file).output.split())
+    for claim in ("its file has the SHA-256", "its columns are: email", "Comity withheld notes"):
+        assert f"According to the writer, {claim}" in output
+    assert "sha256" in comity("verify", bundle, "--roots", roots_file, "--json").json["writer_claims"]
+
+
+@pytest.fixture(scope="module")
+def asker():
+    """The institute, which is also a site. The south has too few patients to count, and does not offer `age`."""
+    with studies() as here:
+        institute, north, south = study(here, terms("visits"))
+        offer(institute, institute, "visits", visits(east=20))
+        offer(north, institute, "visits", visits(east=22))
+        offer(south, institute, "visits", visits(east=4), "--without", "age")
+        yield institute
+
+
+def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
+    """Remove the south from a proof, and re-sign the pooled version with only the asker's node key."""
+    proof = read_proof(file.read_bytes())
+    bundle = decode_bundle(proof.bundle)
+    records = {record.id: record for record in bundle.records}
+    bodies = {record_id: decode_body(record) for record_id, record in records.items()}
+    (old,) = (
+        records[target] for target in bundle.targets if "/_pooled/" in getattr(bodies[target], "asset", "")
+    )
+    (table,) = {table for body in bodies.values() for table in getattr(body, "tables", ())}
+    files = {site: answer for site, answer in proof.answers.items() if site != SOUTH}
+    result = pool_answers(table, {site: decode_answer_file(files[site].content) for site in files}, missing)
+    body, header = bodies[old.id], old.header
+    body = replace(
+        body,
+        inputs=tuple(version for version in body.inputs if records[version].header.member != SOUTH),
+        content=replace(body.content, digest=FiguresFile(msgspec.json.encode(result), proof.salt).digest),
+    )
+    key = SigningKey.from_seed(read_home_contents(Home(asker.home)).node_seed)
+    author = Author(INSTITUTE, key, bytes(32), coalition=header.coalition, authority=header.authority)
+    new = author.write(
+        "actuation", body, header.at, subject=header.subject, outcome="promoted", governance=header.governance
+    )
+    del records[old.id]
+    records[new.id] = new
+    form = msgspec.msgpack.decode(proof.bundle) | {
+        "targets": sorted({*bundle.targets, new.id} - {old.id}),
+        "records": [records[record_id].encoded() for record_id in sorted(records)],
+    }
+    file.write_bytes(replace(proof, bundle=reader.encode(form), answers=files, missing=missing).written())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("condition", "missing", "error"),
+    [
+        pytest.param("", (), f"omits {SOUTH}", id="answer removed"),
+        pytest.param("", (SOUTH,), "permit covers other answers", id="answer relabeled as missing"),
+        pytest.param(" WHERE age > 0", (), f"omits {SOUTH}", id="missing site removed"),
+    ],
+)
+def test_asker_cannot_remove_a_site(asker, tmp_path, condition, missing, error):
+    proof = tmp_path / "proof"
+    asker.comity("pool", TOTAL.format("visits") + condition, "--partial", "--proof", proof)
+    ((_, (count, *_)),) = verify_with_both(proof, roots(asker))["pooled"]["rows"]
+    assert (count["low"], count["high"]) == ("42", None if condition else "46")
+    rewrite_proof(proof, asker, missing)
+    assert (
+        error in comity("verify", proof, "--roots", roots(asker), "--json", status=1).json["error"]["message"]
+    )
+    with pytest.raises(reader.Bad, match="pooling_wrong"):
+        proofs.verify_proof(proof.read_bytes(), reader.read_roots(roots(asker).read_bytes()))
+
+
+@pytest.mark.slow
+def test_selecting_fewer_sites_asks_a_new_question_with_an_exact_proof(asker, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path))
+    sql, proof = TOTAL.format("visits"), tmp_path / "proof"
+    asker.comity("pool", sql)
+    asker.comity("pool", sql, "--sites", NORTH, "--proof", proof, "--asset", "total")
+    verified = verify_with_both(proof, roots(asker))
+    ((_, (count, *_)),) = verified["pooled"]["rows"]
+    assert (verified["asked"], count["low"], count["exact"]) == ([NORTH], "22", True)
