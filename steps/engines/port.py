@@ -185,6 +185,10 @@ class Engine(ABC):
             return f"{type(error).__name__}. Its text is not shown, because it may quote a withheld value"
         return f"{type(error).__name__}: {str(error).strip()[:ERROR_CHARS]}"
 
+    def is_transient(self, error: Exception) -> bool:
+        """Check whether retrying could get past a driver's error."""
+        return is_transient(error)
+
     @contextmanager
     def shielded(self, what: str, *, hides: bool = False) -> Generator[None]:
         """Turn the errors of the driver into an `EngineFailedError`. `what` says what has failed."""
@@ -193,7 +197,7 @@ class Engine(ABC):
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
-            kind = EngineUnavailableError if is_transient(exc) else EngineFailedError
+            kind = EngineUnavailableError if self.is_transient(exc) else EngineFailedError
             failure = kind(f"{what}: {self.error_text(exc, hides=hides)}")
             try:
                 raise failure from None

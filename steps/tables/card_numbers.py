@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 from collections.abc import Collection
+from itertools import filterfalse
 from typing import Any, Final
 
 import numpy as np
@@ -12,13 +13,25 @@ import numpy as np
 from comity.node.client.column_forms import FINDINGS_MAX
 from comity.steps.tables.text_bytes import TextBytes
 
-_BARE: Final = ((14,), (15,), (16,))
-_GROUPED: Final = ((4, 4, 4, 4), (4, 6, 5), (4, 6, 4))
-"""The digits in each group. Bare and grouped numbers have separate shares, so order numbers hide no card in groups."""
-_ALWAYS_DIGITS: Final = (0, 3, 5, 8, 10, 13)
-"""Some places at which all of these forms have a digit. They rule out most other text."""
-_ISSUED: Final = re.compile(r"(2[2-7]|35|[456]\d)\d{14}|3[47]\d{13}|3[0689]\d{12}")
-"""Mastercard, Mir, JCB, Visa, Maestro, Discover and UnionPay; American Express; Diners Club."""
+_LAYOUTS: Final = (
+    ("0" * 13,),
+    ("0" * 14, "0" * 15, "0" * 16),
+    ("0" * 17, "0" * 18),
+    ("0" * 19,),
+    ("0000 0000 0000 0000", "0000 000000 00000", "0000 000000 0000"),
+    ("0000 0000 0000 0", "0000 0000 00000", "0000 000 000 000"),
+    ("0000 0000 0000 0000 000", "000000 0000000000000"),
+    ("0000.0000.0000.0000", "0000  0000  0000  0000", "0000   0000   0000   0000"),
+)
+"""A zero matches a digit, and a space also matches a hyphen. Each line has its own share, so that order numbers or IDs
+in one layout hide no card in another."""
+_ALWAYS_DIGITS: Final = (0, 1, 2, 3, 7)
+"""The positions at which every layout has a digit. They rule out most other text."""
+_ISSUED: Final = re.compile(
+    r"(2[2-7]|35|[456]\d)\d{14}|3[47]\d{13}|3[0689]\d{12}|4\d{12}|62\d{15,16}|(220|35\d|5[0678]\d|[46]\d\d)\d{16}"
+)
+"""Most networks; American Express; Diners Club; older Visa cards; UnionPay; the networks that issue 19 digits."""
+_EAN_DIGITS: Final = 13
 _SURE_FROM: Final = 20
 """So many cards count from a quarter of the numbers on, and fewer from a half. Chance then gives one in 10,000."""
 _SAMPLE: Final = 4 * FINDINGS_MAX
@@ -30,33 +43,35 @@ _UNMIXER: Final[int] = pow(_MIXER, -1, 2**64)
 
 
 class CardNumbers:
-    """The numbers of 14 to 16 digits in the texts of one column. `harmless` has numbers that are left out."""
+    """The numbers of 13 to 19 digits in the texts of one column. `harmless` has numbers that are left out."""
 
     def __init__(self, harmless: Collection[str]) -> None:
         self._harmless = harmless
-        self._samples: dict[tuple[tuple[int, ...], ...], Any] = {
-            forms: np.zeros(0, "uint64") for forms in (_BARE, _GROUPED)
-        }
+        self._samples: dict[tuple[str, ...], Any] = {layouts: np.zeros(0, "uint64") for layouts in _LAYOUTS}
 
     def add(self, text: TextBytes) -> None:
         starts = _starts(text)
-        for forms, kept in self._samples.items():
-            places = starts[text.digit[starts + 4] == (forms is _BARE)]
-            if not len(places):
+        is_bare = text.digit[starts + 4]
+        bare, grouped = starts[is_bare], starts[~is_bare]
+        for layouts, kept in self._samples.items():
+            numbers = [
+                _read_numbers(text, bare if layout[4] == "0" else grouped, layout) for layout in layouts
+            ]
+            mixed = np.concatenate(numbers) * np.uint64(_MIXER)
+            if not len(mixed):
                 continue
-            mixed = np.concatenate([_numbers(text, places, groups) for groups in forms]) * np.uint64(_MIXER)
             if len(kept) == _SAMPLE:
                 mixed = mixed[mixed < kept[-1]]
             # `np.union1d` takes ten times as long.
             mixed = np.sort(np.concatenate([kept, mixed]))
-            self._samples[forms] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE]
+            self._samples[layouts] = np.delete(mixed, np.flatnonzero(mixed[1:] == mixed[:-1]))[:_SAMPLE]
 
     def count(self) -> int:
         """The distinct cards in the samples; 0 if chance explains them."""
         cards = set[str]()
         for mixed in self._samples.values():
             sample = (mixed * np.uint64(_UNMIXER)).tolist()
-            numbers = set(map(str, sample)).difference(self._harmless)
+            numbers = set(filterfalse(_is_ean, map(str, sample))).difference(self._harmless)
             valid = list(filter(_is_card, numbers))
             one_in = 4 if len(valid) >= _SURE_FROM else 2
             if one_in * len(valid) >= len(numbers):
@@ -79,21 +94,32 @@ def _starts(text: TextBytes) -> Any:
     return starts[~(is_fraction | is_later_group)]
 
 
-def _numbers(text: TextBytes, starts: Any, groups: tuple[int, ...]) -> Any:
-    """The numbers that begin at some places and have these groups."""
-    form = " ".join("0" * digits for digits in groups)
-    starts = starts[text.digit[starts + len(form) - 1] & ~text.in_word[starts + len(form)]]
+def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
+    """Return the numbers that start at the given positions and match a layout."""
+    starts = starts[text.digit[starts + len(layout) - 1] & ~text.in_word[starts + len(layout)]]
     if not len(starts):
         return np.zeros(0, "uint64")
-    if len(groups) > 1:
+    if not layout.isdigit():
         # A UUID goes on.
-        starts = starts[(text.signs[starts + len(form)] != ord("-")) | ~text.in_word[starts + len(form) + 1]]
-    columns = np.lib.stride_tricks.sliding_window_view(text.signs, len(form))[starts].T.copy()
-    is_gap = np.array([sign == " " for sign in form])
+        starts = starts[
+            (text.signs[starts + len(layout)] != ord("-")) | ~text.in_word[starts + len(layout) + 1]
+        ]
+    if wide_gap := re.search("  +", layout):
+        # Skip the later groups of a longer number. Rows must not affect each other.
+        before = [text.signs[starts - distance] >= ord(" ") for distance in range(1, len(wide_gap[0]) + 1)]
+        starts = starts[~(text.digit[starts - len(before) - 1] & np.all(before, axis=0))]
+    columns = np.lib.stride_tricks.sliding_window_view(text.signs, len(layout))[starts].T.copy()
+    is_gap = np.array([char != "0" for char in layout])
     digits, gaps = columns[~is_gap] - np.uint8(ord("0")), columns[is_gap]
-    has_form = (digits < _BASE).all(axis=0) & ((gaps == ord(" ")) | (gaps == ord("-"))).all(axis=0)
+    is_separator = gaps == ord(".") if "." in layout else (gaps == ord(" ")) | (gaps == ord("-"))
+    has_form = (digits < _BASE).all(axis=0) & is_separator.all(axis=0)
     powers = _BASE ** np.arange(len(digits), dtype="uint64")[::-1]
     return np.einsum("d,dn->n", powers, digits)[has_form]
+
+
+def _is_ean(number: str) -> bool:
+    """Check for a product code or ISBN. German and Japanese product codes start with 4, as Visa cards do."""
+    return len(number) == _EAN_DIGITS and bool(importlib.import_module("stdnum.ean").is_valid(number))
 
 
 def _is_card(number: str) -> bool:

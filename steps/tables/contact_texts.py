@@ -9,22 +9,43 @@ import importlib
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from string import ascii_uppercase
+from string import ascii_letters, ascii_uppercase
 from typing import Any, Final
 
 from comity.node.client.column_forms import ContactKind
 
-_WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[nrt]|\\u....)"
+_FULL_WIDTH_OFFSET: Final = 0xFEE0
+_ASCII_EQUIVALENTS: Final = {
+    **dict.fromkeys(map(chr, range(0x2000, 0x2010)), " "),
+    **dict.fromkeys("\xa0\xad\u202f\u205f\u2060\u3000", " "),
+    **dict.fromkeys("\u2010\u2011", "-"),
+    # Unlike a hyphen, a dash does not join the words on either side.
+    **dict.fromkeys("\u2012\u2013\u2014\u2015\u2212", " "),
+    **{chr(ord(char) + _FULL_WIDTH_OFFSET): char for char in f"{ascii_letters}0123456789@+()./-"},
+}
+"""Unicode spaces, invisible separators, hyphens, dashes, and full-width characters."""
+_TYPOGRAPHIC: Final = re.compile(f"[{''.join(_ASCII_EQUIVALENTS)}]")
+_ESCAPED_TYPOGRAPHIC: Final = r"\\u(00[aA][0dD]|200|201[0-5]|20[25][fF]|2060|2212|3000|[fF][fF][0-5])"
+
+_WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[bfnrt]|\\u....)"
+_WORD_START_OUTSIDE_UUID: Final = r"(^-?|[^0-9A-Za-z-]|[^0-9A-Fa-f]-|\\[bfnrt]-?|\\u....-?)"
 CANDIDATES: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
-    "telephone numbers": r"(\+|\\u002[bB])[(]?[1-9]([^0-9A-Za-z]{0,3}[0-9]){8}",
-    "IBANs": _WORD_START + "[A-Za-z]{2}[0-9]{2}([^!-~]{0,2}[0-9A-Za-z]){11}",
-    "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{10}|(-|[^!-~]{1,2})[0-9]{4,6}(-|[^!-~]{1,2})[0-9]{4})",
+    "telephone numbers": r"(\+|\\u002[bB]) ?[(]?[1-9]([^0-9A-Za-z]*[0-9]){8}",
+    "IBANs": (
+        _WORD_START
+        + "[A-Za-z]{2}[0-9]{2}( *[0-9A-Za-z]){11}|"
+        + _WORD_START_OUTSIDE_UUID
+        + "([A-Za-z]{2}[ .-]?[0-9]{2}([ .-]+[0-9A-Za-z]{4}){2}[ .-]"
+        + "|[A-Z]{2}([0-9]{2}[ .-]| [0-9]{2})([ .-]*[0-9A-Za-z]){11})"
+    ),
+    "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{2}[ -]?[0-9]{7}|[ .-]+[0-9]{3,6}[ .-]+[0-9]{3})",
 }
-"""Each row with a finding matches the pattern of its kind. RE2, Java, PostgreSQL and Snowflake read them alike."""
-ANY_CANDIDATE: Final = "|".join(CANDIDATES.values())
+"""Each normalized row with a finding matches the pattern of its kind, in RE2, Java, PostgreSQL, and Snowflake."""
+ANY_CANDIDATE: Final = "|".join([*CANDIDATES.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC])
+"""Engines don't normalize text, so they also return every row that `normalize_typography` would change."""
 LOOKALIKES: Final[Mapping[ContactKind, str]] = {
-    "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9]|[0-9.]+x\.)[^@]*$",
+    "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
     "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
     "IBANs": r"^([0-9a-f]{32,}|[0-9A-F]{32,})$",
 }
@@ -35,10 +56,12 @@ _NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
 _AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
 _BEFORE_AT: Final = re.compile(r"@([\w.%+'-]{0,64})")
 """For the reversed text: a pattern is fast only if it begins with a fixed sign. The lengths are those of RFC 5321."""
-_DOMAIN: Final = re.compile(r"(?!v?\d+\.\d|[\d.]+x\.)(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)")
+_DOMAIN: Final = re.compile(
+    r"(?!v?\d+\.\d|[1-4]x\.(?!(?i:com|net|org|[a-z]{2})\b))(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)"
+)
 """No version, as in `pkg@1.2.3-rc.final`, and no scale of a picture, as in `logo@2x.png`."""
 _FILE_ENDINGS: Final = re.compile(
-    r"png|jpe?g|gif|svg|webp|avif|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
+    r"png|jpe?g|gif|svg|webp|avif|heic|tiff?|bmp|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
 )
 """No top-level domain has one of these names."""
 
@@ -49,21 +72,48 @@ _TELEPHONE: Final = re.compile(
 )
 """Groups with dots, or with other separators. A single dot makes a fraction, and so does a comma after a few
 digits. An `x` begins an extension."""
+_AMBIGUOUS_TELEPHONE: Final = re.compile(
+    r"\+(?<![0-9A-Za-z]\+)(?: |(?=[0-9 ()/-]{1,24}\.[0-9]))\(?"
+    r"([1-9](?:(?:\.|[ ()/-]{0,3})[0-9]){8,20}+)(?![A-Za-wyz]|,[0-9]{2}\b)"
+)
+"""A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number."""
+_DECIMAL: Final = re.compile(r"[0-9]++\.[0-9]++(?!\.).*|[^.]*\.[0-9]{1,3}+(?![0-9])[^.]*")
+_LEFT_OPERAND: Final = re.compile(r"[0-9A-Za-z)] \+ ")
+_OPERATION: Final = re.compile(r"[0-9]+\)? [/-] ")
 _AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
 _TELEPHONE_DIGITS: Final = range(9, 17)
 """E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare, and look like amounts."""
 _AMOUNT_DIGITS_MAX: Final = 9
 """A signed number below a billion is taken for an amount."""
 
-_IBAN: Final = re.compile(r"\b[A-Za-z]{2}(?!0[01]|99)[0-9]{2}(?=((?: ?[0-9A-Za-z]){11,31}))", re.ASCII)
+_IBAN: Final = re.compile(
+    r"\b[A-Za-z]{2}(?=([ .-]?(?!0[01]|99)[0-9]{2}(?:[ .-]{0,3}[0-9A-Za-z]){11,31}))", re.ASCII
+)
 """Check digits lie between 02 and 98."""
+_IBAN_LAYOUT: Final = re.compile(
+    r"\w{4}[\w ]+|(?<![0-9A-Fa-f]-)(?:"
+    r"\w\w[ .-]?\d\d(?:[ .-]+\w{4})+(?:[ .-]+\w{1,3})?"
+    r"|[A-Z]{2}\d\d[ .-].+"
+    r"|(?!NO)[A-Z]{2} [\w ]+)"
+)
+"""Punctuation or a detached country code requires groups of four, or capitals. This rules out UUIDs, and phrases such
+as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid check digits."""
 _HEX: Final = re.compile(r"[0-9A-F]+")
 _AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
 _IBAN_MODULUS: Final = 97
 
 
+def normalize_typography(text: str) -> str:
+    """Replace Unicode separators and full-width characters with the ASCII characters that the finders expect."""
+    position = 0
+    while match := _TYPOGRAPHIC.search(text, position):
+        text, position = text.replace(match[0], _ASCII_EQUIVALENTS[match[0]]), match.end()
+    return text
+
+
 def compared(value: str) -> str:
     """A value as it is counted, and as `harmless` exempts it."""
+    value = normalize_typography(value)
     return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
 
 
@@ -83,13 +133,42 @@ def _domain_in(text: str) -> str:
     return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
 
 
-def _telephone_numbers(text: str) -> Iterator[str]:
+def _find_telephone_numbers(text: str) -> Iterator[str]:
+    yield from _find_clear_numbers(text)
+    parse = cache(_parse_ambiguous_number)
+    for match in _AMBIGUOUS_TELEPHONE.finditer(text):
+        operand = _LEFT_OPERAND.match(text, max(0, match.start() - len("1 ")))
+        if number := parse(match[0], match[1], operand[0][0] if operand else ""):
+            yield number
+
+
+def _parse_ambiguous_number(whole: str, written: str, operand: str) -> str:
+    """Return the digits of an assigned number, or an empty string if the text reads as arithmetic.
+
+    `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
+    """
+    if _DECIMAL.fullmatch(written) or (operand and _OPERATION.match(written)):
+        return ""
+    groups, numbers = _split_number(written)
+    if _AMOUNT.fullmatch(written):
+        numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX and not operand.isdigit()]
+    if operand or "." in written:
+        numbers = [digits for digits in numbers if groups[0] == str(_parsed(digits).country_code)]
+    return "" if any(_find_clear_numbers(whole)) else next(filter(_is_assigned, numbers), "")
+
+
+def _split_number(written: str) -> tuple[list[str], list[str]]:
+    """Return the groups of digits, and the possible telephone numbers that they start with, longest first."""
+    groups = re.findall("[0-9]+", written.replace("(0)", " "))
+    # Another number may follow the telephone number.
+    starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
+    return groups, [digits for digits in starts if _is_possible(digits[:4], len(digits))]
+
+
+def _find_clear_numbers(text: str) -> Iterator[str]:
     for written in dict.fromkeys(_TELEPHONE.findall(text)):
-        groups = re.findall("[0-9]+", written.replace("(0)", " "))
+        groups, numbers = _split_number(written)
         is_amount = bool(_AMOUNT.fullmatch(written))
-        # Another number may follow the telephone number.
-        starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
-        numbers = [digits for digits in starts if _is_possible(digits[:4], len(digits))]
         if is_amount:
             numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX]
         valid = next(filter(_is_assigned, numbers), None)
@@ -129,12 +208,16 @@ def _is_assigned(digits: str) -> bool:
 def _ibans(text: str) -> Iterator[str]:
     is_iban = cache(_is_iban)
     for match in _IBAN.finditer(text.replace("_", "\n")):
-        if not (length := _iban_length(match[0][:2])):
+        if not (length := _iban_length(match[0])):
             continue
-        words, number = iter(match[1].split()), match[0]
-        while len(number) < length and (word := next(words, "")):
-            number += word
-        if len(number) == length and is_iban(number.upper()):
+        words, number, end = re.finditer(r"\w+", match[1]), match[0], match.end()
+        while len(number) < length and (word := next(words, None)):
+            number, end = number + word[0], match.end() + word.end()
+        if (
+            len(number) == length
+            and _IBAN_LAYOUT.fullmatch(text, match.start(), end)
+            and is_iban(number.upper())
+        ):
             yield number.lower()
 
 
@@ -168,6 +251,6 @@ def _is_iban(number: str) -> bool:
 
 FINDERS: Final[Mapping[ContactKind, Callable[[str], Iterator[str]]]] = {
     "e-mail addresses": _addresses,
-    "telephone numbers": _telephone_numbers,
+    "telephone numbers": _find_telephone_numbers,
     "IBANs": _ibans,
 }

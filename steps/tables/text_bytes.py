@@ -10,12 +10,15 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.contact_texts import normalize_typography
 
 _MARGIN: Final = 32
-"""Line breaks before and after the rows, so that each byte has neighbours. The longest look ahead is 20 bytes."""
+"""Line breaks before and after the rows, so that each byte has neighbours. The longest look ahead is 26 bytes."""
 _IBAN_CHARS_MIN: Final = 15
 """Norway has the shortest IBANs."""
 _SPACE: Final = ord(" ")
+_TYPOGRAPHIC_LEAD_BYTES: Final = b"\xc2\xe2\xe3\xef"
+"""In UTF-8, each character that `normalize_typography` replaces starts with one of these bytes."""
 
 
 class TextBytes:
@@ -48,26 +51,38 @@ class TextBytes:
         if b"+" not in self.data:
             return self._pieces([], with_groups=True)
         first = _among(self.signs, "1", "9") | (self.signs == ord("("))
-        return self._pieces(self.places((0, self.signs == ord("+")), (1, first)), with_groups=True)
+        plus = np.flatnonzero(self.signs == ord("+"))
+        spaced = plus[(self.signs[plus + 1] == _SPACE) & first[plus + 2]]
+        places = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
+        # The preceding word shows whether a free-standing plus sign is part of a sum.
+        return self._pieces(places, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1]))
 
     def around_country_codes(self) -> Any:
-        """The words that begin with two letters and two digits, with the groups that follow."""
+        """Return the words that start with a country code and check digits, with the groups that follow."""
         letter, digit = self.letter, self.digit
-        places = self.places((-1, ~self.in_word), (0, letter), (1, letter), (2, digit), (3, digit))
-        for distance in range(len("DE00"), _IBAN_CHARS_MIN):
-            places = places[self.in_word[places + distance] | (self.signs[places + distance] == _SPACE)]
-        return self._pieces(places, with_groups=True)
+        places = self.places((-1, ~self.in_word), (0, letter), (1, letter), (2, ~letter), (3, digit))
+        is_capital = self.signs[places] <= ord("Z")
+        places = places[digit[places + 2] | (digit[places + 4] & (is_capital | ~self.in_word[places + 5]))]
+        for distance in range(len("DE"), _IBAN_CHARS_MIN):
+            signs = self.signs[places + distance]
+            places = places[self.in_word[places + distance] | (signs == _SPACE) | _among(signs, "-", ".")]
+        return self._pieces(places, with_groups=True, joined=places + len("DE"))
 
-    def _pieces(self, places: Any, *, with_groups: bool) -> Any:
-        """The words at some places, in Arrow. With groups, a space within eight bytes after a digit ends no word."""
+    def _pieces(self, places: Any, *, with_groups: bool, joined: Any = None) -> Any:
+        """Return the words at some positions, as an Arrow array.
+
+        A space ends a word, unless its position is in `joined` or, `with_groups`, at most 11 bytes after a digit.
+        """
         if not len(places):
             return pa.array([], pa.large_binary())
         is_end = (self.signs <= _SPACE) | (self.signs == ord('"'))
         if with_groups:
             is_near = self.digit.copy()
-            for distance in (1, 2, 4):
+            for distance in (1, 2, 4, 4):
                 is_near[distance:] = is_near[distance:] | is_near[:-distance]
             is_end &= ~(is_near & (self.signs == _SPACE))
+        if joined is not None:
+            is_end[joined] &= self.signs[joined] != _SPACE
         ends: Any = np.flatnonzero(is_end)
         after: Any = ends.searchsorted(places)
         after = after[np.diff(after, prepend=0) > 0]
@@ -82,14 +97,17 @@ def _among(signs: Any, first: str, last: str) -> Any:
 
 
 def _unescaped(data: bytes) -> bytes:
-    """Text without the escapes of JSON, the `%40` of URLs, and no-break spaces. Most texts have none of them."""
+    """Decode JSON escapes and the `%40` of URLs, and normalize typography. Most text needs none of this."""
     if b"\\" in data:
         # JSON within JSON has doubled its backslashes, once or twice.
         data = data.replace(b"\\\\", b"\\").replace(b"\\\\", b"\\")
         data = data.replace(b"\\n", b"\n").replace(b"\\r", b"\n").replace(b"\\t", b"\n")
+        data = data.replace(b"\\b", b"\n").replace(b"\\f", b"\n").replace(b"\\/", b"/")
         if b"\\u" in data:
             escaped = data.decode(errors="replace").encode("raw_unicode_escape")
             data = escaped.decode("raw_unicode_escape", "replace").encode(errors="replace")
     if b"%" in data:
         data = data.replace(b"%40", b"@")
-    return data.replace(b"\xc2\xa0", b" ") if b"\xa0" in data else data
+    if any(byte in data for byte in _TYPOGRAPHIC_LEAD_BYTES):
+        data = normalize_typography(data.decode(errors="replace")).encode()
+    return data

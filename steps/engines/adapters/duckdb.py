@@ -167,7 +167,29 @@ class DuckDB(Engine):
     def as_text(self, value: str, type_name: str) -> str | None:
         if type_name == "BLOB":
             return f"try(decode({value}))"
+        if "BLOB" in type_name and (parts := self._extract_nested_text(value, type_name)):
+            # A cast would escape the bytes.
+            return f"""(concat_ws(chr(10), {", ".join(parts)}) collate "C")"""
         return f'(cast({value} as varchar) collate "C")' if _HOLDS_TEXT.search(type_name) else None
+
+    def _extract_nested_text(self, value: str, type_name: str) -> list[str]:
+        """Return expressions for the text in the items or fields of a nested value."""
+        kind = self.connection.type(type_name)
+        parts: list[str | None] = []
+        if kind.id in ("list", "array"):
+            item = new_name()
+            text = self.as_text(item, str(kind.children[0][1]))
+            parts = [text and f"array_to_string(list_transform({value}, lambda {item}: {text}), chr(10))"]
+        elif kind.id == "map":
+            parts = [self.as_text(f"map_{side}s({value})", f"{child}[]") for side, child in kind.children]
+        elif kind.id in ("struct", "union"):
+            parts = [
+                self.as_text(
+                    f"{kind.id}_extract({value}, {self.literal(name) if name else position})", str(child)
+                )
+                for position, (name, child) in enumerate(kind.children, 1)
+            ]
+        return [part for part in parts if part]
 
     def matches(self, text: str, pattern: str) -> str:
         return f"regexp_matches({text}, {self.literal(pattern)})"

@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
-from comity.steps.engines.port import BATCH_ROWS, Engine, Kind, is_transient
+from comity.steps.engines.port import BATCH_ROWS, Engine, Kind
 from comity.steps.engines.table import Name
 
 _PARSERS: Final = {
@@ -179,7 +179,7 @@ class Other(Engine):
             self._end("rollback")
             return "" if self.count(trial) else f"{needs} does not roll back here: return a data frame"
         except Exception as exc:  # each driver has errors of its own
-            if is_transient(exc):
+            if self.is_transient(exc):
                 raise
             return f"{needs} refuses them ({self.error_text(exc, hides=False)}): return a data frame"
 

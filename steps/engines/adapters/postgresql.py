@@ -58,7 +58,12 @@ _WITHOUT_TEXT: Final = re.compile(
     r"(\[\])?"
 )
 """The search of values reads all other types, because an extension's type may hold text."""
-_UTF8_IN_HEX: Final = "^([0-7].|[cd].[89ab].|e.([89ab].){2}|f.([89ab].){3})*$"
+_UTF8_IN_HEX: Final = (
+    "^([0-7].|(c[2-9a-f]|d.|e0[ab].|ed[89].|(e[1-9abcef]|f0[9ab].|f[1-3][89ab].|f48.)[89ab].)[89ab].)*$"
+)
+"""Well-formed UTF-8. `convert_from` fails on anything else, including overlong forms and surrogates."""
+_PRINTED_BYTES: Final = r"\\x((?:[0-9a-f]{2})+)"
+_NON_ASCII: Final = r"[^\x01-\x7f]"
 _PRINTING: Final = {
     "timezone": "UTC",
     "datestyle": "ISO, YMD",
@@ -408,12 +413,33 @@ class PostgreSQL(Engine):
 
     def as_text(self, value: str, type_name: str) -> str | None:
         if type_name == "bytea":
-            is_text = self.matches(f"encode({value}, 'hex')", _UTF8_IN_HEX)
-            return f"case when {is_text} then encode({value}, 'escape') end"
-        return None if _WITHOUT_TEXT.fullmatch(type_name) else f'(cast({value} as text) collate "C")'
+            return self._decode_utf8(value)
+        if type_name == "bytea[]":
+            return self._decode_all("comity_item", f"unnest({value})")
+        text = f'(cast({value} as text) collate "C")'
+        if ("." in type_name or type_name.startswith("record")) and self.kind(type_name) != "text":
+            # Composite types and arrays of domains print their bytes in hexadecimal.
+            printed = f"regexp_matches({text}, {self.literal(_PRINTED_BYTES)}, 'g')"
+            decoded = self._decode_all("decode(comity_item[1], 'hex')", printed)
+            return f"concat_ws(chr(10), {text}, {decoded})"
+        return None if _WITHOUT_TEXT.fullmatch(type_name) else text
+
+    def _decode_all(self, item: str, items: str) -> str:
+        return f"(select string_agg({self._decode_utf8(item)}, chr(10)) from {items} comity_item)"
+
+    def _decode_utf8(self, value: str) -> str:
+        """Return an expression for bytes as text, or null unless they are UTF-8. NUL bytes become line breaks."""
+        is_text = self.matches(f"encode({value}, 'hex')", _UTF8_IN_HEX)
+        escaped = rf"replace(replace(encode({value}, 'escape'), E'\\\\', E'\\134'), E'\\000', E'\\012')"
+        return f"case when {is_text} then convert_from(decode({escaped}, 'escape'), 'UTF8') end"
 
     def matches(self, text: str, pattern: str) -> str:
-        return f"{text} ~ {self.literal(pattern)}"
+        if pattern.isascii():
+            return f"{text} ~ {self.literal(pattern)}"
+        # Other encodings may lack these characters or number them differently, so any non-ASCII text matches there.
+        escaped = re.sub(_NON_ASCII, lambda match: f"\\u{ord(match[0]):04x}", pattern)
+        ((encoding,),) = self.run("show server_encoding")
+        return self.matches(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
 
     def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
         self._execute(f"declare {(cursor := new_name())} no scroll cursor with hold for {sql}")

@@ -52,6 +52,8 @@ _TYPES: Final[dict[str, tuple[Kind, str, str]]] = {
     ".*": ("other", "", "sha2(cast({0} as text), 256)"),
 }
 """By the form of a type: its family, its type in Arrow, and a text of a value that no format or collation changes."""
+_NO_ACTIVE_WAREHOUSE: Final = "57P03"
+"""A configuration error. PostgreSQL uses the same SQLSTATE while it starts up, which is worth a retry."""
 
 
 class Snowflake(Other):
@@ -71,6 +73,9 @@ class Snowflake(Other):
         """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
         is_written = self._written[0] and self._written[0] == self._whole_name(name)
         return self._written[1] if is_written else super().named(name)
+
+    def is_transient(self, error: Exception) -> bool:
+        return getattr(error, "sqlstate", None) != _NO_ACTIVE_WAREHOUSE and super().is_transient(error)
 
     def drop_temporaries(self) -> None:
         self._written = ((), "")

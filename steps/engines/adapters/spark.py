@@ -72,8 +72,6 @@ _IN_ARROW: Final = {
 _SHORT: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
 """Types whose text has no comma, and is the same in every session. That of longer decimals may have an exponent."""
 _HOLDS_TEXT: Final = r"string|char|variant|binary"
-_NOT_UTF8: Final = r"\uFFFD"
-"""Java reads this sign for bytes that are no UTF-8."""
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
     " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
@@ -236,7 +234,11 @@ class Spark(Engine):
         # The way through bytes drops a collation.
         text = f"cast(cast(cast({value} as string) as binary) as string)"
         if type_name == "binary":
-            return f"case when not {self.matches(text, _NOT_UTF8)} then {text} end"
+            # Only valid UTF-8 survives the round trip through a Java string.
+            return f"case when cast(regexp_replace({text}, '^', '') as binary) = {value} then {text} end"
+        if array := re.fullmatch("array<((array<)*binary>*)>", type_name):
+            item = new_name()
+            return f"array_join(transform({value}, {item} -> {self.as_text(item, array[1])}), chr(10))"
         return text if re.search(_HOLDS_TEXT, type_name) else None
 
     def matches(self, text: str, pattern: str) -> str:

@@ -13,7 +13,7 @@ from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.column_shapes import shapes_in
 from comity.steps.engines.connections import connected
 from comity.steps.engines.contact_search import contacts_in
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from contact_cases import CLEAN, FINDINGS, MAIL
 from engine_contract import ENGINES, in_every_engine
 from warehouses import warehouse_of
@@ -82,6 +82,53 @@ def test_every_type_with_text_is_searched(warehouse):
     with engine_of(warehouse) as engine:
         rows = rows_of(engine, **columns).replace("{s}", warehouse.schema)
         assert contacts_in(engine, rows, list(columns)) == {name: {MAIL: 1} for name in columns}
+
+
+BYTES = {
+    "duckdb": (
+        "unhex(h)",
+        "[b, null]",
+        "[[b]]",
+        "[b]::blob[1]",
+        "{'a': [b]}",
+        "map([1], [b])",
+        "union_value(a := b)",
+    ),
+    "postgresql": ("decode(h, 'hex')", "array[b, null]", "array[array[b]]", "array[b::{s}.raw]", "row(1, b)"),
+    "spark": ("unhex(h)", "array(array(b, null))"),
+}
+"""The expression that decodes `h` into the bytes `b`, followed by the types that nest them."""
+
+
+@in_every_engine
+def test_bytes_have_the_same_findings_as_text(warehouse):
+    if warehouse.dialect not in BYTES:
+        pytest.skip("the emulator cannot decode bytes")
+    if warehouse.dialect == "postgresql":
+        warehouse.run("create domain {s}.raw as bytea")
+    cells = [f"\ufffd\\000\0{text}".encode() for text in (*FINDINGS, *CLEAN)]
+    cells += [invalid + b" no@text.example" for invalid in (b"\xff", b"\xc0\x80", b"\xed\xa0\x80")]
+    decode, *nested = BYTES[warehouse.dialect]
+    values = ", ".join(f"('{cell.hex()}')" for cell in cells)
+    columns = {f"c{n}": form.replace("{s}", warehouse.schema) for n, form in enumerate(["b", *nested])}
+    with engine_of(warehouse) as engine:
+        listed = ", ".join(f"{form} as {name}" for name, form in columns.items())
+        rows = f"(select {listed} from (select {decode} as b from (values {values}) t(h)) u)"
+        assert contacts_in(engine, rows, list(columns)) == dict.fromkeys(columns, Counter(FINDINGS.values()))
+
+
+@in_every_engine
+def test_a_missing_snowflake_warehouse_is_not_retried(warehouse):
+    class DriverError(Exception):
+        sqlstate = "57P03"
+
+    with (
+        engine_of(warehouse) as engine,
+        pytest.raises((EngineFailedError, EngineUnavailableError)) as raised,
+        engine.shielded("the query failed"),
+    ):
+        raise DriverError
+    assert (raised.type is EngineUnavailableError) == (warehouse.dialect != "snowflake")
 
 
 @in_every_engine

@@ -33,9 +33,8 @@ def cards(count):
 
 @pytest.mark.parametrize("text", FINDINGS)
 def test_a_value_is_found(text):
-    assert findings([None, "a remark", text, text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n")]) == {
-        FINDINGS[text]: 1
-    }
+    capitals = text.upper().replace(r"\U", r"\u").replace(r"\N", r"\n").replace(r"\F", r"\f")
+    assert findings([text]) == findings([None, "a remark", text, capitals]) == {FINDINGS[text]: 1}
 
 
 @pytest.mark.parametrize("text", CLEAN)
@@ -89,6 +88,16 @@ def test_cards_count_by_their_share(count):
     assert findings(orders, ["card 4111 1111 1111 1111"]) == {CARD: 1}
     assert findings(cards(count)) == {CARD: min(count, FINDINGS_MAX)}
     assert findings(orders, cards(count)) == findings(cards(count), orders) != {}
+
+
+def test_long_ids_are_no_cards_and_hide_none():
+    others = [*ids(300, 17, start="62"), *ids(300, 12, start="4")]
+    assert findings(others) == {}
+    assert findings(others, ["4111111111111111"]) == {CARD: 1}
+
+
+def test_harmless_values_match_in_any_typography():
+    assert findings(["+ 1 415 555 2671"], harmless=["+1 (415) 555\u20112671"]) == {}
 
 
 def test_the_groups_of_an_iban_are_no_card():
