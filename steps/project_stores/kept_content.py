@@ -39,6 +39,16 @@ _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, date, datet
 _PARTS_MAX: Final = 100_000
 """Most parts of a value that are searched, which takes less than a second. A larger value is data itself."""
 _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,30}://\S+")
+_FILE_MANAGER_FILES: Final = {
+    r"\.DS_Store": rb"\x00\x00\x00\x01Bud1.*",
+    r"\._.+": rb"\x00\x05\x16\x07[^\r\n]*",
+    r"Thumbs\.db": rb"\xd0\xcf\x11\xe0.*",
+    r"[Dd]esktop\.ini": rb"(\xff\xfe)?[\s\x00]*\[\x00?[.A-Z].*",
+}
+"""The names and contents of the files that Finder and Explorer create. A glob such as `*.csv` matches `._rows.csv`, so
+that kind of file must not contain lines."""
+_FILE_MANAGER_BYTES_MAX: Final = 16 * 1_048_576
+"""Such a file is read into memory. A larger one is hashed like any other file."""
 
 UNREAD: Final = object()
 """Stands for the value of an input that was hashed as bytes, and is not loaded yet."""
@@ -61,7 +71,13 @@ class KeptInput:
     def find(self, partition: str) -> StoredVersion[object]:
         measured, value = self.content(partition)
         return StoredVersion(
-            value, measured.digest, measured.size, "in the project's own store", b"", measured.media_type
+            value,
+            measured.digest,
+            measured.size,
+            "in the project's own store",
+            b"",
+            measured.media_type,
+            unfiltered=measured.unfiltered,
         )
 
 
@@ -164,7 +180,7 @@ def with_shape(
 
 
 def file_content(path: AnyPath) -> MeasuredVersion:
-    """The content of a file, or of a folder with all files below it. Raises `OSError`."""
+    """The content of a file, or of a folder without the files of file managers. Raises `OSError`."""
     files: dict[str, list[Any]] = {}
     begins = b""
     for name, file_path in files_below(path):
@@ -178,7 +194,22 @@ def file_content(path: AnyPath) -> MeasuredVersion:
         return MeasuredVersion(
             files[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place
         )
-    return MeasuredVersion(hashlib.sha256(pack(files)).hexdigest(), size, FOLDER, dataset=place)
+    data = {name: entry for name, entry in files.items() if not _is_from_file_manager(path / name, entry[1])}
+    unfiltered = _hash_folder(files) if len(data) < len(files) else None
+    return MeasuredVersion(*_hash_folder(data), FOLDER, dataset=place, unfiltered=unfiltered)
+
+
+def _hash_folder(files: dict[str, list[Any]]) -> tuple[str, int]:
+    return hashlib.sha256(pack(files)).hexdigest(), sum(size for _, size in files.values())
+
+
+def _is_from_file_manager(file: AnyPath, size: int) -> bool:
+    for name, content in _FILE_MANAGER_FILES.items():
+        if size <= _FILE_MANAGER_BYTES_MAX and re.fullmatch(name, file.name):
+            data = file.read_bytes()
+            # Parquet readers look only at the end of a file.
+            return re.fullmatch(content, data, re.DOTALL) is not None and not data.endswith(b"PAR1")
+    return False
 
 
 def data_at(place: DataPlace, partition: str) -> object:

@@ -123,6 +123,10 @@ def admitted(
             raise
         return recorded
     answer = ask(version)
+    if not answer.admitted and version.unfiltered is not None:
+        unfiltered = replace(version, digest=version.unfiltered[0], size=version.unfiltered[1])
+        if (second_answer := ask(unfiltered)).admitted:
+            return _with_record(unfiltered, second_answer)
     if not answer.admitted:
         again = asset.find(partition)
         if (again.digest, again.sidecar) != (version.digest, version.sidecar):

@@ -126,6 +126,8 @@ class MeasuredVersion:
     """As in `ActuationForm`."""
     shared: tuple[str, int] = ("", 0)
     """The digest and the size of the Parquet file that the node has got for partners, as in `ActuationForm`."""
+    unfiltered: tuple[str, int] | None = field(default=None, compare=False)
+    """The digest and size of a folder including file managers' files, which releases up to 0.5.0 recorded."""
 
 
 UNBOUND: Final = MeasuredVersion(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
@@ -154,6 +156,7 @@ class StoredVersion(Generic[C]):
         sealed: its heading, and a function that opens it with its key, while it is sealed. Until then, `digest` and
             `size` are unverified.
         fetched: it is a file that the writer's node has sent.
+        unfiltered: as in `MeasuredVersion`.
     """
 
     content: C
@@ -168,6 +171,7 @@ class StoredVersion(Generic[C]):
     salted: bool = False
     sealed: tuple[Heading, Callable[[bytes], C]] | None = field(default=None, compare=False)
     fetched: bool = False
+    unfiltered: tuple[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,9 +41,13 @@ from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
+from comity.protocol.writing.spelling import AssetName
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
+    are_aliases,
     checked_part,
+    has_exact_name,
+    has_letters,
     named_after,
     partition_parts,
     short_name,
@@ -80,7 +84,7 @@ from comity.steps.storage.disk.locks import (
 )
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
 from comity.steps.storage.generations import Generation, actuation_in, generation_of, number_after
-from comity.steps.storage.port import FileError, disk_errors
+from comity.steps.storage.port import FileError, disk_errors, words_of
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -146,13 +150,40 @@ class AssetFolder:
     def path(self, asset: Sequence[str], partition: str, ending: str) -> Path:
         """The file of one partition of an asset.
 
+        On a case-insensitive disk, a new partition gets an escaped name if its plain name has capitals or is taken.
+        Existing files keep their names. An exchange always uses plain names, because partners derive them too.
+
         Raises:
             ConfigError: the names do not make a file below the root.
         """
+        plain = self._build_path(asset, partition, ending, escape_case=False)
+        if self.shared or not has_letters(partition):
+            return plain
+        escaped = self._build_path(asset, partition, ending, escape_case=True)
+        folder = self.root.joinpath(*asset)
+        if os.path.lexists(escaped):
+            return escaped
+        ignores_case = os.path.lexists(folder / NEXT_FOLDER.upper())
+        if not ignores_case:
+            return plain
+        with disk_errors(f"{folder} cannot be read"):
+            is_usable = (
+                has_exact_name(plain, folder) if os.path.lexists(plain) else partition == partition.lower()
+            )
+        return plain if is_usable else escaped
+
+    def prepare_partition(self, asset: Sequence[str], partition: str) -> None:
+        """Create the staging folder before a write, because `path` uses it to detect a case-insensitive disk."""
+        if has_letters(partition):
+            folder = self.root.joinpath(*map(checked_part, asset))
+            with disk_errors(f"{folder} cannot be written"):
+                self._make_folder(folder / NEXT_FOLDER)
+
+    def _build_path(self, asset: Sequence[str], partition: str, ending: str, *, escape_case: bool) -> Path:
         parts = [checked_part(part) for part in asset]
         longest = NAME_BYTES_MAX - len(f".{ending}{SIDECAR_ENDING}")
         if partition:
-            parts += partition_parts(partition, longest)
+            parts += partition_parts(partition, longest, escape_case=escape_case)
         for part, most in ((parts[-1], longest), *((folder, NAME_BYTES_MAX) for folder in parts[:-1])):
             if len(part.encode()) > most:
                 raise ConfigError(
@@ -422,6 +453,23 @@ class AssetFolder:
 
 def sidecar_of(path: Path) -> Path:
     return path.with_name(path.name + SIDECAR_ENDING)
+
+
+def require_no_alias(path: Path, asset: str, partition: str) -> None:
+    """Raise `FileError` if the disk resolves a path to the file of another asset or partition.
+
+    `asset` is the asset's path, without its member.
+    """
+    stored = actuation_beside(path)
+    if stored is None:
+        return
+    other = words_of(AssetName.of_id(stored.asset).written_path, stored.partition)
+    if are_aliases(other, own := words_of(asset, partition)):
+        raise FileError(
+            f"{own} would overwrite {other} at {path}, because this disk ignores case or Unicode normalization."
+            " Rename one of them, or use a case-sensitive disk. If the old data is obsolete, delete that file"
+            f" and {sidecar_of(path).name}"
+        )
 
 
 def files_below(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import unicodedata
 import urllib.parse
 from collections.abc import Iterable
 from itertools import takewhile
@@ -32,16 +33,41 @@ def checked_part(part: str) -> str:
     return part
 
 
-def partition_parts(partition: str, longest: int) -> list[str]:
+def partition_parts(partition: str, longest: int, *, escape_case: bool = False) -> list[str]:
     """The name of a partition's file, without its ending. Special characters are written as %XX.
 
     If the name is too long, folders have its first parts. They end with a character that no file's name has there.
+    `escape_case` also escapes capitals and the first letter, so that no other name differs from this one only in case.
     """
     name = urllib.parse.quote(partition, safe="")
+    if escape_case and (first := re.search("[A-Za-z]", partition)):
+        name = "".join(
+            f"%{ord(char):02X}"
+            if "A" <= char <= "Z" or position == first.start()
+            else urllib.parse.quote(char, safe="")
+            for position, char in enumerate(partition)
+        )
     if len(PARTITION_PREFIX) + len(name) <= longest:
         return [f"{PARTITION_PREFIX}{name}"]
     *folders, last = (name[at : at + _PART] for at in range(0, len(name), _PART))
     return [*(f"{PARTITION_PREFIX}{folder}{_GOES_ON}" for folder in folders), f"{PARTITION_PREFIX}{last}"]
+
+
+def has_letters(partition: str) -> bool:
+    """Check whether a partition's file name depends on case. Letters outside ASCII are always escaped."""
+    return re.search("[A-Za-z]", partition) is not None
+
+
+def has_exact_name(path: Path, folder: Path) -> bool:
+    """Check whether an existing file below a folder is stored with exactly this spelling."""
+    below = takewhile(lambda part: part != folder, (path, *path.parents))
+    return all(part.name in os.listdir(part.parent) for part in below)  # noqa: PTH208  # much faster than `iterdir`
+
+
+def are_aliases(first: str, second: str) -> bool:
+    """Check whether two different names are equal on a disk that ignores case and Unicode normalization."""
+    folded = {unicodedata.normalize("NFD", name).casefold() for name in (first, second)}
+    return first != second and len(folded) == 1
 
 
 def slot_of_file(below: PurePath, endings: Iterable[str]) -> tuple[tuple[str, ...], str] | None:

@@ -29,14 +29,17 @@ from comity.steps.storage.disk.asset_folder import (
     AssetFolder,
     read_file,
     read_sidecar,
+    require_no_alias,
     sidecar_of,
 )
+from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_of, under_salt
 from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
 from comity.steps.storage.port import FileError, disk_errors
+from comity.steps.tables.formats import FORMATS
 from comity.steps.tables.open_file import OpenFile
 
 LISTED_MAX: Final = 1_000_000
@@ -145,6 +148,7 @@ class FolderExchange:
         return (self.root / name).exists()
 
     def require_reachable(self, name: str) -> None:
+        self._require_no_alias(name)
         path = (self.root / name).absolute()
         nearest = next(folder for folder in path.parents if os.path.lexists(folder))
         if not os.path.isdir(nearest) or not os.access(nearest, os.W_OK | os.X_OK):  # noqa: PTH112  # `Path` may raise
@@ -152,7 +156,12 @@ class FolderExchange:
                 f"{path} cannot be written: {nearest} is not a folder that this user may write to"
             )
 
+    def _require_no_alias(self, name: str) -> None:
+        if slot := slot_of_file(Path(name), FORMATS):
+            require_no_alias(self.root / name, "/".join(slot[0][1:]), slot[1])
+
     def write(self, name: str, data: bytes | WriteContent, sidecar: bytes) -> None:
+        self._require_no_alias(name)
         place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
         coming = _next_sidecar_path(path, digest) if digest is not None else None
         if coming is not None:

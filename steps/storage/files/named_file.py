@@ -38,6 +38,9 @@ class NamedTable(FilesStorage):
         del slot
         return self.place.root / self.name
 
+    def _prepare_path(self, slot: Slot) -> Path:
+        return self.path(slot)
+
     def dataset(self, slot: Slot) -> DatasetForm | None:
         return file_dataset(self.path(slot))
 

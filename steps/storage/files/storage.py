@@ -32,6 +32,7 @@ from comity.steps.storage.disk.asset_folder import (
     read_own,
     read_sidecar,
     read_whole,
+    require_no_alias,
     unfinished,
     writer_has_ended,
 )
@@ -217,6 +218,13 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         """The file of a slot. Raises as `AssetFolder.path`."""
         return self.place.path(slot.path, slot.partition, self.form)
 
+    def _prepare_path(self, slot: Slot) -> Path:
+        """Return the file to write a slot to. Raises `FileError` if that would overwrite another slot."""
+        self.place.prepare_partition(slot.path, slot.partition)
+        path = self.path(slot)
+        require_no_alias(path, slot.name, slot.partition)
+        return path
+
     def dataset(self, slot: Slot) -> DatasetForm | None:
         """The file of an asset, or the folder of its partitions."""
         return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
@@ -288,7 +296,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         return replace(prepared, salt=secrets.token_bytes(CONTENT_SALT_BYTES))
 
     def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
-        path, data, salt = self.path(slot), prepared.data, prepared.salt
+        path, data, salt = self._prepare_path(slot), prepared.data, prepared.salt
         # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
         self.place.finish(path)
         if prepared.sealed is not None:
@@ -398,7 +406,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         staged.lock.leave()
 
     def put(self, slot: Slot, prepared: PreparedFile) -> None:
-        path = self.path(slot)
+        path = self._prepare_path(slot)
         self.place.finish(path)
         self.place.write(path, prepared.parts or prepared.data)
 
