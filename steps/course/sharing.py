@@ -113,16 +113,25 @@ def send_table(output: BegunOutput, value: Any, withheld: Sequence[str]) -> Sent
         UnwritableError: as `send_file`; or the value is no table.
     """
     from comity.steps.permits.checking import require_within, result_in
-    from comity.steps.tables.arrow import arrow_table, pd
+    from comity.steps.permits.frame_labels import require_permitted_labels
+    from comity.steps.permits.obligations import is_searched, withholds
+    from comity.steps.permits.restriction import without_unsearched_values
+    from comity.steps.tables.arrow import arrow_table
     from comity.steps.tables.data_frames import is_lazy
+    from comity.steps.tables.frame_layout import Layout, read_layout, with_layout
     from comity.steps.tables.parquet_batches import write_table
 
-    if isinstance(value, pd.DataFrame) and any(name is not None for name in value.index.names):
-        value = value.reset_index()
     table = arrow_table(value)
     table = table.select([name for name in table.column_names if name not in withheld])
-    if is_lazy(value):
-        # The query has run again, and may have given other rows than those that were checked.
+    layout = read_layout(table.schema)
+    require_permitted_labels(table, layout, output.permitted)
+    if layout and not layout.labels and layout.index != layout.unnamed:
+        # Partners' code expects a named index from a project's own store as columns.
+        table = with_layout(table, Layout())
+    if withholds(output.permitted) or is_searched(output.permitted):
+        table = without_unsearched_values(table)
+    if is_lazy(value) or (layout and layout.unnamed):
+        # A query has run again and may have returned other rows. The store's check does not read an unnamed index.
         require_within(result_in(table), output.permitted)
     digest, size = send_file(output, partial(write_table, table))
     return SentTable(digest, size, table.num_rows) if digest else None

@@ -15,12 +15,14 @@ from comity.node.client import PermittedOutput
 from comity.protocol.deciding.value_obligations import REPLACEMENTS
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.column_names import replaced_names
+from comity.steps.permits.frame_labels import require_permitted_labels
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
 from comity.steps.tables.data_frames import POLARS, RELATION, in_kind, kind_of_class
 from comity.steps.tables.duckdb_types import is_relation, quoted
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import check_index, pandas_frame
+from comity.steps.tables.frame_layout import flatten_frame, restore_frame
+from comity.steps.tables.pandas_types import pandas_frame
 from comity.steps.tables.seen_tables import is_columnar
 
 _ROW: Final = "comity_row_number"
@@ -86,14 +88,10 @@ def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutp
         if is_query(value):
             return value.collect(), permitted
         return (value.read_all() if is_reader(value) else value), permitted
-    frame = pd.DataFrame(value)
-    if all(isinstance(name, str) and name not in frame.columns for name in frame.index.names):
-        # The levels of a named index count as columns.
-        frame = frame.reset_index()
-    else:
-        check_index(frame.index)
-        frame = frame.reset_index(drop=True)
+    frame, layout = flatten_frame(pd.DataFrame(value))
+    frame = frame.reset_index(drop=True)
     check_names([*frame.columns, _ROW], recorded=False)
+    require_permitted_labels(frame, layout, permitted)
     if not permitted.allowed(frame.columns):
         raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
     numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
@@ -106,8 +104,8 @@ def in_class_of(value: Any, whole: Any, table: Table, permitted: PermittedOutput
         return arranged(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
         frame = _permitted_frame(whole, table, permitted)
-        levels = [name for name in value.index.names if name in frame.columns]
-        return _in_class(frame.set_index(levels) if levels else frame, value)
+        _, layout = flatten_frame(pd.DataFrame(value))
+        return _in_class(restore_frame(frame, layout), value)
     unchanged = set(table.column_names) - replaced_names(table.column_names, permitted)
     if isinstance(whole, pa.Table):
         for field in (whole.schema.field(name) for name in unchanged):

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -23,6 +23,7 @@ from comity.protocol.writing.spelling import with_article
 from comity.steps.permits import original_types
 from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
 from comity.steps.permits.export_locks import TableSearch, require_decided
+from comity.steps.permits.frame_labels import require_permitted_labels
 from comity.steps.permits.masking import BatchMasker
 from comity.steps.permits.nested_fields import require_flat
 from comity.steps.permits.obligations import (
@@ -30,6 +31,7 @@ from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     PASSES_MAX,
     CountObligation,
+    is_searched,
     no_numbers,
     person_columns,
     replaces_class,
@@ -37,12 +39,25 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.permits.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
-from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    check_names,
+    column_names,
+    is_query,
+    pa,
+    pc,
+    pd,
+    shows_no_value,
+)
 from comity.steps.tables.batches import Batches, first_batches, source_of
 from comity.steps.tables.duckdb_types import marks_in
 from comity.steps.tables.formats import unwritable
+from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
+from comity.steps.tables.leaves import leaf_types, mapped
 from comity.steps.tables.pandas_types import TEXTS, decoded, without_attributes
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+from comity.steps.tables.parquet_types import is_interval, is_plain_extension, split_values, unify_categories
 from comity.steps.tables.seen_tables import columns_in
 
 GROUPS_TOGETHER: Final = 1_048_576
@@ -82,9 +97,11 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
     masker = BatchMasker(permitted, first[0].column_names, obligations)
     group_columns = {name for obliged in obligations for name in obliged.columns}
     columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
+    layout = read_layout(first[0].schema)
+    has_new_layout = layout is not None and not layout.is_stored
     has_ordered_column = any(map(_is_ordered, first[0].schema))
-    if has_ordered_column or (columns_to_count and not source.again):
-        # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
+    if has_ordered_column or has_new_layout or (columns_to_count and not source.again):
+        # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
     if not columns_to_count:
         return _restricted_in_batches(map(masker, chain(first, rest)), permitted, Groups([]))
@@ -100,20 +117,25 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTable:
     """Filter rows, replace values, remove low counts and small groups, then drop the withheld columns they may use."""
     dropped = list[str]()
+    if isinstance(value, pd.DataFrame):
+        value, layout = flatten_frame(value)
+        names = list(cast("Any", value).columns)
+    else:
+        value = arrow_table(value)
+        layout, names = read_layout(cast("Any", value).schema), column_names(value)
+    check_names(names, recorded=False)
+    require_decided(names, permitted)
+    require_permitted_labels(value, layout, permitted)
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
-        names = list(frame.columns)
-        check_names(names, recorded=False)
-        require_decided(names, permitted)
         changes = changes_of_columns(names, permitted)
         wanted = {change.column for change in changes if change.code in CONDITIONS}
         wanted.update(permitted.allowed(names))
         wanted.update(name for obliged in groups_for(names, permitted) for name in obliged.columns)
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
-    table = arrow_table(value)
-    require_decided(table.column_names, permitted)
+    table = with_layout(arrow_table(value), layout)
     obligations = groups_for(table.column_names, permitted)
     require_columns(table.column_names, obligations)
     masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
@@ -205,7 +227,23 @@ def _within_columns(
         require_flat(_columns_with_fields(table, sorted(replaced)), permitted)
     if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
         table = without_attributes(_without_unused_values(table))
+    elif is_searched(permitted):
+        table = without_unsearched_values(table)
     return table, removed
+
+
+def without_unsearched_values(table: Table) -> Table:
+    """Remove unused categories and free-form metadata, because the PII search reads only the values in rows."""
+    for position, field in enumerate(table.schema):
+        if pa.types.is_dictionary(field.type):
+            table = table.set_column(position, field, _compacted(table.column(position)))
+        elif any(map(pa.types.is_dictionary, leaf_types(field.type))):
+            table = table.set_column(position, field.name, mapped(table.column(position), _compact_leaf))
+    return without_attributes(table)
+
+
+def _compact_leaf(array: Any, _: int) -> Any:
+    return _compacted(pa.chunked_array([array])) if pa.types.is_dictionary(array.type) else array
 
 
 def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> Groups:
@@ -414,6 +452,12 @@ def _value_codes(column: Any) -> tuple[Any, Any]:
 def _group_values(column: Any) -> Any:
     """The values by which rows are grouped. A row without a value is in no group."""
     column = decoded(column)
+    if is_plain_extension(column.type):
+        # Arrow cannot group by extension types.
+        parts = split_values(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
+        if is_interval(column.type):
+            parts = [pc.binary_join_element_wise(*(end.cast(pa.string()) for end in parts), " to ")]
+        return pa.chunked_array(parts)
     if pa.types.is_floating(column.type):
         # NaN counts as a missing value: it equals nothing, so it forms no group.
         column = pc.if_else(pc.is_nan(column), None, column)
@@ -433,9 +477,11 @@ def _label(value: object) -> str:
 
 
 def _without_unused_values(table: Table) -> Table:
-    """Drop unused dictionary values, which may reveal withheld data. Refuse extension types and nested dictionaries."""
+    """Drop unused dictionary values, which may be withheld. Refuse unknown extensions and nested dictionaries."""
     for position, field in enumerate(table.schema):
-        if _nests(field.type, lambda kind: isinstance(kind, pa.BaseExtensionType)):
+        if _nests(
+            field.type, lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension(kind)
+        ):
             # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
             raise unwritable(
                 "column_not_restrictable",
@@ -457,7 +503,7 @@ def _without_unused_values(table: Table) -> Table:
 
 def _compacted(column: Any) -> Any:
     """A dictionary column with the same values, order and flags, without the unused ones."""
-    array = column.unify_dictionaries().combine_chunks()
+    array = unify_categories(column)
     used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
     position = np.zeros(len(array.dictionary) + 1, dtype="int64")
     position[used] = np.arange(len(used))

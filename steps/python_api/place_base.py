@@ -19,7 +19,7 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import StoredVersion, WrittenFile
 from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
 from comity.steps.storage.store import Store
-from comity.steps.tables.arrow import gives_table
+from comity.steps.tables.arrow import gives_table, pd
 from comity.steps.tables.formats import is_spark, unwritable
 
 
@@ -110,6 +110,8 @@ class Place(ABC):
 
 def require_table(value: object, what: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
+    if isinstance(value, pd.Series):
+        return pd.DataFrame(value)
     if not gives_table(value) or is_spark(type(value)):
         message = f"{what} is {with_article(type(value).__name__)}, and not a table of pandas, polars, Arrow or DuckDB"
         if is_spark(type(value)):

@@ -23,14 +23,16 @@ from comity.protocol.writing.spelling import column_spelled, with_article
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
 from comity.steps.tables.formats import Format, UnwritableError, is_table, streams_itself, unwritable
+from comity.steps.tables.frame_layout import flatten_frame, with_layout
 from comity.steps.tables.pandas_types import (
     ARROW_ERRORS,
-    check_index,
+    decoded,
     kept_metadata,
-    pandas_frame,
+    to_original_frame,
     whole_table_of,
 )
 from comity.steps.tables.parquet_reader import ParquetReader
+from comity.steps.tables.parquet_types import describe_types, to_stored_field
 
 # pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -111,17 +113,16 @@ def is_query(value: object) -> bool:
 
 @shows_no_value
 def arrow_table(value: object) -> Table:
-    """Convert a value to an Arrow table, without the row numbers in an index.
+    """Convert a value to an Arrow table. Index levels become columns, except for row numbers.
 
     Raises:
-        UnwritableError: the value is not a table, its columns do not have distinct text names, its index holds data,
-            or a column holds values that Arrow cannot write.
+        UnwritableError: the value is not a table, its columns do not have distinct text names, its index cannot become
+            columns, or a column holds values that Arrow cannot write.
     """
     if isinstance(value, pd.DataFrame):
-        frame: Any = value
-        check_index(frame.index)
+        frame, layout = flatten_frame(value)
         check_names(list(frame.columns), recorded=False)
-        return whole_table_of(frame)
+        return with_layout(whole_table_of(frame), layout)
     if isinstance(value, pa.Table):
         table: Table = value
         check_names(table.column_names, recorded=False)
@@ -188,20 +189,28 @@ def table_bytes(table: Table, form: Format) -> bytes:
         UnwritableError: the format cannot hold a column.
     """
     sink = io.BytesIO()
-    types = kept_metadata(table.schema)
     try:
         if form == "csv":
             return csv_cells.table_csv(table)
-        plain = in_schema(table, pa.schema(bare_fields(table.schema), metadata=types))
+        plain = in_schema(table, build_file_schema(table.schema, table))
         pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
     except ARROW_ERRORS:
         raise format_error(table.schema, form) from None
     return sink.getvalue()
 
 
+def build_file_schema(schema: Any, rows: Table) -> Any:
+    """Return the schema of a Parquet file. `rows` is the table or its first row group, and supplies the categories."""
+    metadata = (kept_metadata(schema) or {}) | describe_types(rows)
+    return pa.schema(map(to_stored_field, bare_fields(schema)), metadata=metadata or None)
+
+
 def in_schema(table: Table, schema: Any) -> Table:
     """A table with the types and the metadata of a schema, in one chunk."""
-    columns = [column.cast(field.type) for column, field in zip(table.columns, schema, strict=True)]
+    columns = [
+        (column if pa.types.is_dictionary(field.type) else decoded(column)).cast(field.type)
+        for column, field in zip(table.columns, schema, strict=True)
+    ]
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
@@ -225,7 +234,7 @@ def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds
             return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
         file = ParquetReader(pa.BufferReader(data))
         table = file.read() if bounds is None else _read_within(file, bounds)
-        return table if as_arrow else pandas_frame(table)
+        return table if as_arrow else to_original_frame(table)
 
 
 @shows_no_value
@@ -282,13 +291,20 @@ def _read_within(file: ParquetReader, bounds: ReadBounds) -> Table:
             "rows_not_as_signed", f"the file says {rows} rows, its record {bounds.rows}", rows=rows
         )
     _check_size(rows * len(file.names) * CELL_BYTES_MIN, bounds)
+    check_names(file.names, recorded=False)
+    # Arrow copies a row group's whole dictionary into every batch, so these columns are read in larger batches.
+    chunks: dict[str, list[Any]] = {name: [] for name in file.names}
+    encoded = [field.name for field in file.schema if pa.types.is_dictionary(field.type)]
+    plain = [field.name for field in file.schema if not pa.types.is_dictionary(field.type)]
     size = 0
-    batches: list[Any] = []
-    for batch in file.batches(BATCH_ROWS):
-        size += batch.nbytes
-        _check_size(size, bounds)
-        batches.append(batch)
-    return pa.Table.from_batches(batches, schema=file.schema)
+    for names, batch_rows in ((plain, BATCH_ROWS), (encoded, ROW_GROUP_ROWS)):
+        for batch in file.batches(batch_rows, names) if names else ():
+            size += batch.nbytes
+            _check_size(size, bounds)
+            for name in names:
+                chunks[name].append(batch[name])
+    columns = [pa.chunked_array(chunks[field.name], field.type) for field in file.schema]
+    return pa.Table.from_arrays(columns, schema=file.schema)
 
 
 def _check_csv(data: bytes, bounds: ReadBounds) -> None:

@@ -16,10 +16,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
+import msgspec
+
 from comity.steps.tables.arrow import Table, arrow_table, gives_table, pd, shows_no_value
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import KIND, pa, pandas_frame, schema_metadata
+from comity.steps.tables.frame_layout import Layout, read_layout, with_layout
+from comity.steps.tables.pandas_types import KIND, pa, schema_metadata, to_original_frame
 from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
+from comity.steps.tables.parquet_types import restore_types, unify_categories
 
 PANDAS: Final = "pandas.DataFrame"
 ARROW: Final = "pyarrow.Table"
@@ -139,13 +143,13 @@ def in_kind(table: object, kind: str) -> object:
             return lazy
         table = table.whole()
     if kind == PANDAS:
-        return table if isinstance(table, pd.DataFrame) else pandas_frame(table)
+        return table if isinstance(table, pd.DataFrame) else shows_no_value(to_original_frame)(table)
     if isinstance(table, pd.DataFrame):
         table = pa.Table.from_pandas(table, preserve_index=False)
     table = with_kind(table, PANDAS)
     if kind in (ARROW, READER):
         whole: Any = table
-        return whole if kind == ARROW else whole.to_reader()
+        return restore_types(whole) if kind == ARROW else whole.to_reader()
     if kind == RELATION:
         return importlib.import_module("duckdb").connect().from_arrow(table)
     frame = _polars_frame(table)
@@ -213,13 +217,20 @@ def _joined(tables: Sequence[Table]) -> Table:
         for table in filter(len, tables):
             for field in table.schema:
                 _require_kept(table.column(field.name), joined.schema.field(field.name).type)
-        return joined
+        return with_layout(joined, _merge_layouts(tables))
     except pa.ArrowException:
         raise unwritable(
             "partitions_not_mapped",
             "the types of a column differ between partitions, so they are not one table: annotate the input as a"
             " dict of tables, and join them there",
         ) from None
+
+
+def _merge_layouts(tables: Sequence[Table]) -> Layout | None:
+    """Return the first layout, with the labels of all partitions. Those of a pivot table can differ."""
+    layouts = [layout for table in tables if (layout := read_layout(table.schema))]
+    labels = {name: parts for layout in layouts for name, parts in layout.labels.items()}
+    return msgspec.structs.replace(layouts[0], labels=labels) if layouts else None
 
 
 def _require_kept(column: Any, kind: Any) -> None:
@@ -235,13 +246,22 @@ def _polars_frame(table: Table) -> Any:
     polars: Any = importlib.import_module("polars")
     frame = polars.from_arrow(table)
     for field in table.schema:
-        kind = field.type
-        if pa.types.is_dictionary(kind) and kind.ordered and pa.types.is_string(kind.value_type):
-            # polars drops the order of Arrow's categories. Its own type with an order is Enum.
-            column = table.column(field.name).unify_dictionaries()
-            values: list[Any] = column.chunk(0).dictionary.to_pylist() if column.num_chunks else []
-            frame = frame.with_columns(polars.col(field.name).cast(polars.Enum(values)))
+        if (kind := _find_enum_type(polars, table.column(field.name))) is not None:
+            frame = frame.with_columns(polars.col(field.name).cast(kind))
     return frame
+
+
+def _find_enum_type(polars: Any, column: Any) -> Any:
+    """Return the `Enum` type for ordered categories, also in lists, or None. polars would drop their order."""
+    kind = column.type
+    if (pa.types.is_list(kind) or pa.types.is_large_list(kind)) and "ordered=1" in str(kind):
+        inner = _find_enum_type(
+            polars, pa.chunked_array([chunk.values for chunk in column.chunks], kind.value_type)
+        )
+        return None if inner is None else polars.List(inner)
+    if pa.types.is_dictionary(kind) and kind.ordered and pa.types.is_string(kind.value_type):
+        return polars.Enum(unify_categories(column).dictionary.to_pylist())
+    return None
 
 
 def _classes_in(annotation: object) -> Iterator[object]:

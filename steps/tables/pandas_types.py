@@ -1,4 +1,4 @@
-"""Converts pandas data frames to Arrow and back; keeps pandas' types, and refuses indexes with data and mixed types.
+"""Converts pandas data frames to Arrow and back; keeps pandas' types, and refuses mixed types.
 
 Arrow says that a column holds whole numbers. The metadata that pandas and Arrow share (`pandas` in the schema) say
 whether a step returned them as `int64`, `Int64` or `object`. A file gets only the types that would otherwise be lost
@@ -15,8 +15,17 @@ from datetime import date, datetime, time
 from itertools import accumulate
 from typing import Any, Final, cast
 
+import msgspec
+
 from comity.steps.tables.duckdb_types import ENUM, MARKS, marks_in, with_marks
 from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.frame_layout import LAYOUT, read_layout, restore_frame
+from comity.steps.tables.parquet_types import (
+    TYPE_HINTS,
+    has_special_categories,
+    restore_types,
+    unify_categories,
+)
 
 # pyarrow comes without types. Nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -39,8 +48,6 @@ KIND: Final = b"comity.table"
 """The entry of the metadata that names the kind of table that a step has returned, if that is not pandas."""
 _ARROWS: Final = b"comity.arrow_columns"
 """The entry of the metadata that lists the columns that pandas had kept in types of Arrow, as JSON."""
-_ROWS_MAX: Final = 1_000_000_000
-"""No data frame has more rows, so a larger number in an index is not a row number."""
 
 ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
 """Errors that Arrow and pandas raise if they cannot convert. Their text holds values, so it is not repeated: a
@@ -51,26 +58,6 @@ _DAYS: Final = {"date", "datetime", "datetime64", "Timestamp"}
 _CONTAINERS: Final = {"list", "tuple", "set", "dict", "ndarray"}
 _KINDS_SHOWN: Final = 8
 """Most types of values that an error names."""
-
-
-def check_index(index: Any) -> None:
-    """Raise `UnwritableError` unless an index has no names and holds only row numbers, which are not kept.
-
-    After filtering, sorting and joining, the row numbers can be in any order.
-    """
-    if any(name is not None for name in index.names):
-        why = "has names"
-    elif (kind := pd.api.types.infer_dtype(index)) not in ("integer", "empty"):
-        why = f"holds values ({kind})"
-    elif len(index) and not 0 <= index.min() <= index.max() < _ROWS_MAX:
-        why = "holds numbers that are not row numbers"
-    else:
-        return
-    message = (
-        f"the index of the table {why}, and only columns are kept: call reset_index() on it, or"
-        " reset_index(drop=True) where the index is not needed"
-    )
-    raise unwritable("index_named", message)
 
 
 def without_row_numbers(table: Any) -> Any:
@@ -120,6 +107,8 @@ def kept_metadata(schema: Any) -> dict[str, str] | None:
     kept = _metadata({}, columns) if columns else {}
     if marks := {name: leaves for name, leaves in marks_in(schema.metadata).items() if name in schema.names}:
         kept[MARKS.decode()] = json.dumps(marks, sort_keys=True)
+    if (layout := read_layout(schema)) is not None:
+        kept[LAYOUT.decode()] = msgspec.json.encode(msgspec.structs.replace(layout, is_stored=True)).decode()
     return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **kept} or None
 
 
@@ -136,8 +125,9 @@ def pandas_frame(table: Any) -> Any:
     for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
         entry = entries.get(field.name, _entry(field, ""))
         is_arrow_dtype = field.name in arrows or str(entry["numpy_type"]).endswith("[pyarrow]")
-        if is_arrow_dtype or _has_nanoseconds(column):
-            kept[position] = pd.arrays.ArrowExtensionArray(column)
+        array = pd.arrays.ArrowExtensionArray(column) if is_arrow_dtype else _convert_exactly(column)
+        if array is not None:
+            kept[position] = array
             table = table.set_column(position, field.name, pa.nulls(len(column)))
             entries.pop(field.name, None)
         elif pa.types.is_integer(field.type) and column.null_count and not _is_pandas_type(entry, field):
@@ -149,6 +139,25 @@ def pandas_frame(table: Any) -> Any:
     for position, column in kept.items():
         frame.isetitem(position, column)
     return frame
+
+
+def to_original_frame(table: Any) -> Any:
+    """Convert a stored table to pandas, with its original categories, index, and column labels."""
+    return restore_frame(pandas_frame(restore_types(table)), read_layout(table.schema))
+
+
+def _convert_exactly(column: Any) -> Any:
+    """Return a pandas array for a column that `to_pandas` would change, or None for any other column."""
+    kind = column.type
+    if _has_nanoseconds(column):
+        return pd.arrays.ArrowExtensionArray(column)
+    if has_special_categories(kind):
+        array = unify_categories(column)
+        categories = pd.Index(pandas_frame(pa.table({"": array.dictionary}))[""]).rename(None)
+        return pd.Categorical.from_codes(
+            array.indices.cast(pa.int64()).fill_null(-1).to_numpy(), categories, kind.ordered
+        )
+    return pd.array(column.to_pylist(), object) if kind == pa.uuid() else None
 
 
 def _has_nanoseconds(column: Any) -> bool:
@@ -184,8 +193,12 @@ def _metadata(metadata: Mapping[str, Any], columns: list[dict[str, Any]]) -> dic
 
 
 def without_attributes(table: Any) -> Any:
-    """A table without the `attrs` of the data frame that it was made from. They may hold any of its values."""
-    metadata = {key: value for key, value in schema_metadata(table.schema).items() if key != b"PANDAS_ATTRS"}
+    """Remove the metadata that could contain withheld values: `attrs`, type hints, and the names of label levels."""
+    layout = read_layout(table.schema)
+    removed = (b"PANDAS_ATTRS", TYPE_HINTS, LAYOUT)
+    metadata = {key: value for key, value in schema_metadata(table.schema).items() if key not in removed}
+    if layout is not None:
+        metadata[LAYOUT] = msgspec.json.encode(msgspec.structs.replace(layout, axes=[]))
     if (described := table.schema.pandas_metadata) is not None:
         metadata[b"pandas"] = json.dumps({**described, "attributes": {}}).encode()
     return table.replace_schema_metadata(metadata or None)
@@ -193,6 +206,10 @@ def without_attributes(table: Any) -> Any:
 
 def decoded(column: Any) -> Any:
     """A column with its values in the place of a dictionary."""
+    if isinstance(column, pa.ChunkedArray) and has_special_categories(column.type):
+        return pa.chunked_array(
+            [chunk.dictionary_decode() for chunk in column.chunks], column.type.value_type
+        )
     return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
 
 

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final
 from comity.steps.tables.arrow import (
     ROW_GROUP_ROWS,
     Table,
-    bare_fields,
+    build_file_schema,
     format_error,
     in_schema,
     pa,
@@ -29,7 +29,6 @@ from comity.steps.tables.arrow import (
 )
 from comity.steps.tables.batches import BATCH_ROWS, Batches, groups, in_batches, next_batch, whole
 from comity.steps.tables.open_file import OpenFile
-from comity.steps.tables.pandas_types import kept_metadata
 from comity.steps.tables.parquet_reader import Int96Times, ParquetReader
 
 GROUP_BYTES: Final = 128 * 1_048_576
@@ -46,12 +45,14 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
         UnwritableError: the format cannot hold a column.
         OSError: the disk refuses.
     """
-    schema = pa.schema(bare_fields(table.schema), metadata=kept_metadata(table.schema))
     plain = shows_no_value(in_schema)
     try:
-        with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
+        first = next(parts := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), None)
+        if first is None:
             # A table without rows has one group, too.
-            first = next(parts := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), schema.empty_table())
+            first = pa.Table.from_batches([], table.schema)
+        schema = build_file_schema(table.schema, first)
+        with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
             for group in chain([first], parts):
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:

@@ -360,7 +360,7 @@ def test_no_schema_metadata_of_any_depth_is_written(node: FakeNode, tmp_path: Pa
 
 
 @pytest.mark.parametrize("index", ["plain", "labels", "rows left out", "named", "several"])
-def test_an_index_is_never_written(node: FakeNode, tmp_path: Path, index: str) -> None:
+def test_an_index_that_is_not_permitted_is_never_written(node: FakeNode, tmp_path: Path, index: str) -> None:
     frame = people()
     if index == "labels":
         frame.index = pd.Index([SECRET, "b", "c"])
@@ -375,7 +375,7 @@ def test_an_index_is_never_written(node: FakeNode, tmp_path: Path, index: str) -
     released = frame_asset(frame)
     result = run(node, tmp_path, released)
     assert SECRET not in said(result)
-    if index in ("labels", "named", "several"):
+    if index in ("labels", "several"):
         assert failure(result, "released")[1]["comity/causes"][0]["code"] == "index_named"
         return
     file = tmp_path / "released.parquet"

@@ -114,7 +114,9 @@ def test_bytes_have_the_same_findings_as_text(warehouse):
     with engine_of(warehouse) as engine:
         listed = ", ".join(f"{form} as {name}" for name, form in columns.items())
         rows = f"(select {listed} from (select {decode} as b from (values {values}) t(h)) u)"
-        assert contacts_in(engine, rows, list(columns)) == dict.fromkeys(columns, Counter(FINDINGS.values()))
+        assert contacts_in(engine, rows, list(columns)) == {
+            name: Counter(FINDINGS.values()) for name in columns
+        }
 
 
 @in_every_engine

@@ -226,7 +226,7 @@ def test_a_name_can_have_line_breaks() -> None:
         (["n", "\n" * 600], "column 2 has a name of 4200 characters"),
         (["x" * 4097], "4097 characters"),
         (["n", "n"], "columns 1 and 2 are both called 'n'"),
-        (["n", 2024], r"column 2 is called 2024, which is not a string \(int\): set df.columns"),
+        (["n", b"x"], r"column 2 is called b'x', which is not a string \(bytes\): set df.columns"),
         (["\ud83d"], "UTF-8"),
         ([f"n{each}" for each in range(10_001)], "10001 columns"),
     ],
@@ -350,17 +350,27 @@ def test_a_csv_file_has_no_column_without_a_name() -> None:
         pd.timedelta_range("1 days", periods=2),
         pd.period_range("2026-01", periods=2, freq="M"),
         pd.interval_range(0, 2),
-        pd.MultiIndex.from_product([["a"], [1, 2]]),
         pd.CategoricalIndex(["a", "b"]),
         pd.Index(["a", "b"]),
         pd.Index([0.5, 1.5]),
-        pd.Index([ID, ID + 1]),
-        pd.Index([-1, 0]),
         pd.RangeIndex(2, name="patient"),
     ],
     ids=lambda index: type(index).__name__,
 )
-def test_an_index_that_holds_data_is_an_error(index: pd.Index) -> None:
+def test_an_index_with_data_is_restored(index: pd.Index) -> None:
+    pd.testing.assert_index_equal(again(pd.DataFrame({"n": [1, 2]}, index=index)).index, index)
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        pd.MultiIndex.from_product([["a"], [1, 2]]),
+        pd.Index([ID, ID + 1]),
+        pd.Index([-1, 0]),
+        pd.Index([1, 2], name="n"),
+    ],
+)
+def test_an_index_that_cannot_become_columns_is_an_error(index: pd.Index) -> None:
     with pytest.raises(UnwritableError, match=r"reset_index\(\)") as raised:
         again(pd.DataFrame({"n": [1, 2]}, index=index))
     assert raised.value.cause.code == "index_named"
@@ -424,8 +434,8 @@ def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_dates_in_an_index_stop_the_write_of_every_store(node: FakeNode, tmp_path: Path) -> None:
-    frame = pd.DataFrame({"close": [1.0, 2.0]}, index=pd.date_range("2026-01-01", periods=2))
+def test_unnamed_ids_in_an_index_stop_the_write_of_every_store(node: FakeNode, tmp_path: Path) -> None:
+    frame = pd.DataFrame({"close": [1.0, 2.0]}, index=[ID, ID + 1])
 
     @dg.asset
     def prices() -> pd.DataFrame:

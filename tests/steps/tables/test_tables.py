@@ -207,15 +207,14 @@ def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, f
 def test_the_index_is_no_data_unless_it_has_a_name() -> None:
     frame = pd.DataFrame({"a": [1, 2]}, index=[7, 9])
     assert rows_of(frame, FREE) == {"a": [1, 2]}
-    with pytest.raises(UnwritableError, match="reset_index"):
-        restricted(frame.rename_axis("patient"), FREE)
+    assert rows_of(frame.rename_axis("patient"), FREE) == {"patient": [7, 9], "a": [1, 2]}
 
 
 @pytest.mark.parametrize(
     "frame",
     [
         pd.DataFrame([[1, 2]], columns=["a", "a"]),
-        pd.DataFrame([[1, 2]]),
+        pd.DataFrame([[1, 2]], columns=[1, "1"]),
         pa.table([[1], [2]], names=["a", "a"]),
     ],
 )

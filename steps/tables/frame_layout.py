@@ -1,0 +1,217 @@
+"""Flattens the index and column labels of a pandas data frame into plain columns, and restores them for readers.
+
+Index levels become ordinary columns, so permits, checks, and records cover them. The layout in the schema metadata only
+says how to rearrange the columns. A partner may have written it, so a label is used only if it spells its column's
+name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+from collections.abc import Collection
+from datetime import date
+from typing import Annotated, Any, Final, TypeAlias, cast
+from zoneinfo import ZoneInfo
+
+import msgspec
+import numpy as np
+
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+pd: Any = importlib.import_module("pandas")
+
+LAYOUT: Final = b"comity.layout"
+_ROWS_MAX: Final = 1_000_000_000
+"""No data frame has more rows, so a larger number in an index is not a row number."""
+_LEVELS_MAX: Final = 32
+"""Far more levels than any pivot table has. This bounds the work that a partner's layout can cause."""
+_LABEL_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, OSError)
+
+_Scalar: TypeAlias = str | int | float | bool | None
+_Label: TypeAlias = _Scalar | list[_Scalar]
+"""A JSON value, or the name of a type followed by its arguments."""
+
+
+class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How the columns of a flat table were arranged in pandas."""
+
+    index: list[str] = []
+    """The columns that were index levels."""
+    unnamed: list[str] = []
+    """The index levels whose names were generated."""
+    labels: dict[str, Annotated[list[_Label], msgspec.Meta(max_length=_LEVELS_MAX)]] = {}
+    """By column name: the label on each level, unless the label was a string."""
+    axes: list[str | None] = []
+    """The names of the levels of labels. In a pivot table, these are the columns that supplied the labels."""
+    is_stored: bool = False
+    """Whether the table was read from a store. Its record then has the flat names, so policies can classify them."""
+
+    def select(self, names: Collection[str]) -> Layout:
+        """Return the layout of these columns, with nothing about any other column."""
+        present = set(names)
+        return msgspec.structs.replace(
+            self,
+            index=[name for name in dict.fromkeys(self.index) if name in present],
+            unnamed=[name for name in dict.fromkeys(self.unnamed) if name in present],
+            labels={
+                name: parts for name, parts in self.labels.items() if name in present and _spells(parts, name)
+            },
+        )
+
+
+def flatten_frame(frame: Any) -> tuple[Any, Layout | None]:
+    """Return a frame without index data, and its layout unless it was flat already.
+
+    Raises:
+        UnwritableError: the index cannot become columns.
+    """
+    labels = {str(label): parts for label in frame.columns if (parts := _encode_label(label))}
+    index = _name_index_levels(frame)
+    if not (labels or index):
+        return frame, None
+    flat = pd.DataFrame(frame).copy(deep=False)
+    # `check_names` refuses the labels that cannot be encoded.
+    flat.columns = [str(label) if str(label) in labels else label for label in frame.columns]
+    flat.index = pd.RangeIndex(len(frame))
+    for level, name in enumerate(index):
+        flat.insert(level, name, frame.index.get_level_values(level))
+    unnamed = [name for name in index if name not in frame.index.names]
+    axes = [name if isinstance(name, str) else None for name in frame.columns.names]
+    return flat, Layout(index, unnamed, labels, axes)
+
+
+def _name_index_levels(frame: Any) -> list[str]:
+    """Return a column name for each level, as `reset_index` would. Row numbers, in any order, are not stored."""
+    index = frame.index
+    if list(index.names) == [None] and _has_only_row_numbers(index):
+        return []
+    names: list[str] = []
+    for level, original in enumerate(index.names):
+        generated = "index" if index.nlevels == 1 else f"level_{level}"
+        name = generated if original is None else original
+        if original is None and pd.api.types.is_integer_dtype(index.get_level_values(level)):
+            # Copy detection takes these for row numbers, so IDs in such a level would lose their class.
+            raise index_error("has unnamed integers that could be IDs")
+        if not isinstance(name, str) or name in (*names, *map(str, frame.columns)):
+            raise index_error("has a name that is not a string, or that a column already has")
+        names.append(name)
+    return names
+
+
+def _has_only_row_numbers(index: Any) -> bool:
+    if not len(index):
+        return True
+    return bool(pd.api.types.infer_dtype(index) == "integer" and 0 <= index.min() <= index.max() < _ROWS_MAX)
+
+
+def index_error(problem: str) -> UnwritableError:
+    return unwritable(
+        "index_named",
+        f"the table's index {problem}. Name it with rename_axis(), turn it into columns with reset_index(), or"
+        " remove it with reset_index(drop=True)",
+    )
+
+
+def restore_frame(flat: Any, layout: Layout | None) -> Any:
+    """Give a flat frame its index and labels back, for the columns that it still has."""
+    if layout is None or not flat.columns.is_unique:
+        return flat
+    layout, frame = layout.select(list(flat.columns)), flat.copy(deep=False)
+    if layout.index:
+        frame = frame.set_index(layout.index)
+        frame.index.names = [None if name in layout.unnamed else name for name in layout.index]
+    labels = [_decode_label(layout.labels.get(name, [name])) for name in frame.columns]
+    depths = {len(layout.labels.get(name, [name])) for name in frame.columns}
+    frame.columns = pd.Index(labels, tupleize_cols=len(depths) == 1)
+    if list(map(str, frame.columns)) != list(map(str, labels)):
+        # pandas found a common type, such as 1.0 for 1. Classes follow names, so the spelling must not change.
+        frame.columns = pd.Index(labels, dtype=object, tupleize_cols=False)
+    if len(layout.axes) == frame.columns.nlevels:
+        frame.columns.names = layout.axes
+    return frame
+
+
+def read_layout(schema: Any) -> Layout | None:
+    """Return the layout of a schema's columns, or None if it is missing or malformed."""
+    metadata: dict[bytes, bytes] = schema.metadata or {}
+    try:
+        return msgspec.json.decode(metadata[LAYOUT], type=Layout).select(schema.names)
+    except (KeyError, ValueError, RecursionError, msgspec.DecodeError):
+        return None
+
+
+def with_layout(table: Any, layout: Layout | None) -> Any:
+    if layout is None:
+        return table
+    metadata: dict[bytes, bytes] = table.schema.metadata or {}
+    return table.replace_schema_metadata({**metadata, LAYOUT: msgspec.json.encode(layout)})
+
+
+def _encode_label(label: Any) -> list[_Label]:
+    """Return the parts of a label, or an empty list for a string or an unsupported type."""
+    if isinstance(label, str):
+        return []
+    with contextlib.suppress(*_LABEL_ERRORS):
+        parts = list(
+            map(_encode_part, cast("tuple[Any, ...]", label) if isinstance(label, tuple) else [label])
+        )
+        if len(parts) <= _LEVELS_MAX and _spells(parts, str(cast("object", label))):
+            return parts
+    return []
+
+
+def _encode_part(part: Any) -> _Label:
+    if isinstance(part, pd.Timestamp):
+        return [
+            "timestamp",
+            part.isoformat(),
+            getattr(part.tz, "key", None) or getattr(part.tz, "zone", None),
+        ]
+    if isinstance(part, pd.Period):
+        return ["period", part.ordinal, part.freqstr]
+    if isinstance(part, pd.Interval):
+        return ["interval", str(part.left), str(part.right), part.closed]
+    if isinstance(part, date):
+        return ["date", part.isoformat()]
+    if isinstance(part, float):
+        # JSON has neither NaN nor infinity.
+        return ["float", str(part)]
+    if isinstance(part, np.generic):
+        return _encode_part(cast("Any", part).item())
+    if isinstance(part, str | int):
+        return part
+    raise TypeError("unsupported label")
+
+
+def _decode_label(parts: list[_Label]) -> object:
+    return _decode_part(parts[0]) if len(parts) == 1 else tuple(map(_decode_part, parts))
+
+
+def _decode_part(part: _Label) -> object:
+    decoded: object = part
+    match part:
+        case ["timestamp", str(text), str() | None as zone]:
+            decoded = pd.Timestamp(text).tz_convert(ZoneInfo(zone).key) if zone else pd.Timestamp(text)
+        case ["period", int(ordinal), str(frequency)]:
+            decoded = pd.Period(ordinal=ordinal, freq=frequency)
+        case ["interval", str(left), str(right), str(closed)]:
+            decoded = pd.Interval(
+                *(int(end) if end.lstrip("-").isdigit() else float(end) for end in (left, right)), closed
+            )
+        case ["date", str(text)]:
+            decoded = date.fromisoformat(text)
+        case ["float", str(text)]:
+            decoded = float(text)
+        case list():
+            raise TypeError("unsupported label")
+        case _:
+            pass
+    return decoded
+
+
+def _spells(parts: list[_Label], name: str) -> bool:
+    try:
+        return bool(parts) and str(_decode_label(parts)) == name
+    except _LABEL_ERRORS:
+        return False

@@ -1,0 +1,145 @@
+"""Saves and restores the types that Parquet would lose: categories other than strings, and times in seconds.
+
+A file has plain values, which any reader understands, and type hints in its metadata. The hints are always derived from
+the table being written, after its permit was applied. A reader uses a hint only if it changes no value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+from typing import Annotated, Any, Final
+
+import msgspec
+
+pa: Any = importlib.import_module("pyarrow")
+pc: Any = importlib.import_module("pyarrow.compute")
+
+TYPE_HINTS: Final = b"comity.types"
+_CATEGORIES_MAX: Final = 100_000
+"""Every reader parses the file's footer, so a column with more categories is stored without a hint."""
+
+
+class _Hint(msgspec.Struct, frozen=True, omit_defaults=True):
+    in_seconds: bool = False
+    categories: list[Annotated[list[str | None], msgspec.Meta(max_length=_CATEGORIES_MAX)]] = []
+    """One list with the categories in order. Intervals have two: their left and their right ends."""
+    is_ordered: bool = False
+
+
+def is_interval(kind: Any) -> bool:
+    return getattr(kind, "extension_name", "") == "pandas.interval"
+
+
+def is_plain_extension(kind: Any) -> bool:
+    """Check for a UUID, period, or interval. Unlike other extension types, these contain nothing but their values."""
+    name = getattr(kind, "extension_name", "")
+    if name in ("pandas.period", "pandas.interval"):
+        with contextlib.suppress(TypeError, ValueError, NotImplementedError):
+            return bool(
+                kind.to_pandas_dtype() and pa.types.is_primitive(getattr(kind, "subtype", kind.storage_type))
+            )
+    return name == "arrow.uuid"
+
+
+def unify_categories(column: Any) -> Any:
+    """Combine the chunks of a dictionary column. Arrow cannot unify dictionaries of intervals, even equal ones."""
+    chunks = [chunk for chunk in column.chunks if len(chunk)] or column.chunks or [pa.nulls(0, column.type)]
+    if all(chunk.dictionary.equals(chunks[0].dictionary) for chunk in chunks[1:]):
+        indices = pa.concat_arrays([chunk.indices for chunk in chunks])
+        return pa.DictionaryArray.from_arrays(indices, chunks[0].dictionary, ordered=column.type.ordered)
+    return column.unify_dictionaries().combine_chunks()
+
+
+def has_special_categories(kind: Any) -> bool:
+    """Check for a dictionary whose extension type or time zone Arrow would lose in Parquet or pandas."""
+    if not pa.types.is_dictionary(kind):
+        return False
+    return is_plain_extension(kind.value_type) or bool(getattr(kind.value_type, "tz", None))
+
+
+def to_stored_field(field: Any) -> Any:
+    return field.with_type(field.type.value_type) if has_special_categories(field.type) else field
+
+
+def describe_types(table: Any) -> dict[str, str]:
+    """Return the metadata that `restore_types` needs for a table. Most tables need none."""
+    hints = {name: hint for name in table.column_names if (hint := _describe_column(table[name])) != _Hint()}
+    return {TYPE_HINTS.decode(): msgspec.json.encode(hints).decode()} if hints else {}
+
+
+def _describe_column(column: Any) -> _Hint:
+    is_dictionary = pa.types.is_dictionary(column.type)
+    kind = column.type.value_type if is_dictionary else column.type
+    in_seconds = (pa.types.is_timestamp(kind) or pa.types.is_time32(kind)) and kind.unit == "s"
+    if is_dictionary and _can_list(kind):
+        with contextlib.suppress(pa.ArrowException):
+            if len(categories := unify_categories(column).dictionary) <= _CATEGORIES_MAX:
+                lists = [part.cast(pa.string()).to_pylist() for part in split_values(categories)]
+                return _Hint(in_seconds, lists, column.type.ordered)
+    return _Hint(in_seconds)
+
+
+def _can_list(kind: Any) -> bool:
+    return bool(pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or is_plain_extension(kind))
+
+
+def split_values(array: Any) -> list[Any]:
+    """Return arrays that Arrow can hash and print exactly: both ends of intervals, and times as integers."""
+    if is_interval(array.type):
+        return [part for end in array.storage.flatten() for part in split_values(end)]
+    if isinstance(array.type, pa.BaseExtensionType):
+        return [array.storage]
+    return [array.view(f"int{array.type.bit_width}") if pa.types.is_temporal(array.type) else array]
+
+
+def _join_values(parts: list[Any], kind: Any) -> Any:
+    """Reverse `split_values`."""
+    if is_interval(kind):
+        ends = [part.view(kind.subtype) for part in parts]
+        return kind.wrap_array(pa.StructArray.from_arrays(ends, fields=list(kind.storage_type)))
+    return kind.wrap_array(parts[0]) if isinstance(kind, pa.BaseExtensionType) else parts[0].view(kind)
+
+
+def restore_types(table: Any) -> Any:
+    """Apply and remove a table's type hints. Hints that are malformed or don't fit the values are ignored."""
+    metadata: dict[bytes, bytes] = table.schema.metadata or {}
+    if TYPE_HINTS not in metadata:
+        return table
+    hints: dict[str, _Hint] = {}
+    with contextlib.suppress(ValueError, RecursionError, msgspec.DecodeError):
+        hints = msgspec.json.decode(metadata.pop(TYPE_HINTS), type=dict[str, _Hint])
+    for position, field in enumerate(table.schema):
+        if field.name in hints and _can_list(field.type):
+            with contextlib.suppress(pa.ArrowException, TypeError, ValueError):
+                column = _restore_column(table.column(position), hints[field.name])
+                table = table.set_column(position, field.with_type(column.type), column)
+    return table.replace_schema_metadata(metadata)
+
+
+def _restore_column(column: Any, hint: _Hint) -> Any:
+    if hint.in_seconds and pa.types.is_timestamp(column.type):
+        column = column.cast(pa.timestamp("s", column.type.tz))
+    elif hint.in_seconds and pa.types.is_time32(column.type):
+        column = column.cast(pa.time32("s"))
+    if not hint.categories:
+        return column
+    parts = split_values(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
+    listed = [
+        pa.array(texts, pa.string()).cast(part.type)
+        for texts, part in zip(hint.categories, parts, strict=True)
+    ]
+    indices = pc.index_in(_number_values(parts, listed), _number_values(listed, listed))
+    categories = _join_values(listed, column.type)
+    in_pandas = pa.table({"": categories}).to_pandas()[""]
+    if indices.null_count != column.null_count or in_pandas.hasnans or not in_pandas.is_unique:
+        return column
+    return pa.DictionaryArray.from_arrays(indices, categories, ordered=hint.is_ordered)
+
+
+def _number_values(parts: list[Any], listed: list[Any]) -> Any:
+    """Return one number per value, from the positions of its parts in `listed`, or null if a part is not listed."""
+    numbers = pa.scalar(0, pa.int64())
+    for part, known in zip(parts, listed, strict=True):
+        numbers = pc.add(pc.multiply(numbers, len(known)), pc.index_in(part, known))
+    return numbers
