@@ -26,13 +26,17 @@ from comity.steps.tables.formats import Format, UnwritableError, is_table, strea
 from comity.steps.tables.frame_layout import flatten_frame, with_layout
 from comity.steps.tables.pandas_types import (
     ARROW_ERRORS,
-    decoded,
     kept_metadata,
     to_original_frame,
     whole_table_of,
 )
 from comity.steps.tables.parquet_reader import ParquetReader
-from comity.steps.tables.parquet_types import describe_types, to_stored_field
+from comity.steps.tables.parquet_types import (
+    describe_types,
+    has_special_categories,
+    to_stored_field,
+    to_stored_values,
+)
 
 # pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -208,7 +212,9 @@ def build_file_schema(schema: Any, rows: Table) -> Any:
 def in_schema(table: Table, schema: Any) -> Table:
     """A table with the types and the metadata of a schema, in one chunk."""
     columns = [
-        (column if pa.types.is_dictionary(field.type) else decoded(column)).cast(field.type)
+        pa.chunked_array(list(map(to_stored_values, column.chunks)), field.type)
+        if has_special_categories(column.type)
+        else column.cast(field.type)
         for column, field in zip(table.columns, schema, strict=True)
     ]
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()

@@ -73,13 +73,15 @@ _TELEPHONE: Final = re.compile(
 """Groups with dots, or with other separators. A single dot makes a fraction, and so does a comma after a few
 digits. An `x` begins an extension."""
 _AMBIGUOUS_TELEPHONE: Final = re.compile(
-    r"\+(?<![0-9A-Za-z]\+)(?: |(?=[0-9 ()/-]{1,24}\.[0-9]))\(?"
+    r"\+(?<![0-9A-Za-z]\+)"
+    r"(?: (?<![0-9A-Za-z)] \+ )| (?=\(?[0-9]{1,3}\)? [0-9(])| (?<![0-9)] \+ )(?=[0-9]{1,3}[(.-][0-9]{1,4}[ ).-]+[0-9])"
+    r"|(?=[0-9 ()/-]{1,24}\.[0-9])(?![0-9]++\.[0-9]++[^.]))\(?"
     r"([1-9](?:(?:\.|[ ()/-]{0,3})[0-9]){8,20}+)(?![A-Za-wyz]|,[0-9]{2}\b)"
 )
-"""A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number."""
+"""A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number. After a
+possible left operand, the country code must stand apart, and no operator may follow it."""
 _DECIMAL: Final = re.compile(r"[0-9]++\.[0-9]++(?!\.).*|[^.]*\.[0-9]{1,3}+(?![0-9])[^.]*")
 _LEFT_OPERAND: Final = re.compile(r"[0-9A-Za-z)] \+ ")
-_OPERATION: Final = re.compile(r"[0-9]+\)? [/-] ")
 _AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
 _TELEPHONE_DIGITS: Final = range(9, 17)
 """E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare, and look like amounts."""
@@ -147,7 +149,7 @@ def _parse_ambiguous_number(whole: str, written: str, operand: str) -> str:
 
     `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
     """
-    if _DECIMAL.fullmatch(written) or (operand and _OPERATION.match(written)):
+    if _DECIMAL.fullmatch(written):
         return ""
     groups, numbers = _split_number(written)
     if _AMOUNT.fullmatch(written):

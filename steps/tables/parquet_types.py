@@ -25,6 +25,7 @@ class _Hint(msgspec.Struct, frozen=True, omit_defaults=True):
     categories: list[Annotated[list[str | None], msgspec.Meta(max_length=_CATEGORIES_MAX)]] = []
     """One list with the categories in order. Intervals have two: their left and their right ends."""
     is_ordered: bool = False
+    has_integer_ends: bool = False
 
 
 def is_interval(kind: Any) -> bool:
@@ -59,7 +60,28 @@ def has_special_categories(kind: Any) -> bool:
 
 
 def to_stored_field(field: Any) -> Any:
-    return field.with_type(field.type.value_type) if has_special_categories(field.type) else field
+    return (
+        field.with_type(to_stored_values(pa.nulls(0, field.type)).type)
+        if has_special_categories(field.type)
+        else field
+    )
+
+
+def to_stored_values(array: Any) -> Any:
+    """Decode special categories. Intervals get float ends, because pandas misreads a missing integer interval."""
+    categories = array.dictionary
+    if _has_integer_ends(categories.type):
+        categories = _cast_ends(categories, pa.float64())
+    return categories.take(array.indices)
+
+
+def _has_integer_ends(kind: Any) -> bool:
+    return is_interval(kind) and bool(pa.types.is_integer(kind.subtype))
+
+
+def _cast_ends(intervals: Any, subtype: Any) -> Any:
+    kind = intervals.type.__class__(subtype, intervals.type.closed)
+    return kind.wrap_array(intervals.storage.cast(kind.storage_type))
 
 
 def describe_types(table: Any) -> dict[str, str]:
@@ -76,7 +98,7 @@ def _describe_column(column: Any) -> _Hint:
         with contextlib.suppress(pa.ArrowException):
             if len(categories := unify_categories(column).dictionary) <= _CATEGORIES_MAX:
                 lists = [part.cast(pa.string()).to_pylist() for part in split_values(categories)]
-                return _Hint(in_seconds, lists, column.type.ordered)
+                return _Hint(in_seconds, lists, column.type.ordered, _has_integer_ends(kind))
     return _Hint(in_seconds)
 
 
@@ -131,6 +153,8 @@ def _restore_column(column: Any, hint: _Hint) -> Any:
     ]
     indices = pc.index_in(_number_values(parts, listed), _number_values(listed, listed))
     categories = _join_values(listed, column.type)
+    if hint.has_integer_ends and is_interval(column.type):
+        categories = _cast_ends(categories, pa.int64())
     in_pandas = pa.table({"": categories}).to_pandas()[""]
     if indices.null_count != column.null_count or in_pandas.hasnans or not in_pandas.is_unique:
         return column

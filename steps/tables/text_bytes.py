@@ -61,8 +61,9 @@ class TextBytes:
         """Return the words that start with a country code and check digits, with the groups that follow."""
         letter, digit = self.letter, self.digit
         places = self.places((-1, ~self.in_word), (0, letter), (1, letter), (2, ~letter), (3, digit))
-        is_capital = self.signs[places] <= ord("Z")
-        places = places[digit[places + 2] | (digit[places + 4] & (is_capital | ~self.in_word[places + 5]))]
+        is_capital, in_word = self.signs[places] <= ord("Z"), self.in_word
+        is_grouped = ~in_word[places + 5] & in_word[places + 9] & ~in_word[places + 10]
+        places = places[digit[places + 2] | (digit[places + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):
             signs = self.signs[places + distance]
             places = places[self.in_word[places + distance] | (signs == _SPACE) | _among(signs, "-", ".")]

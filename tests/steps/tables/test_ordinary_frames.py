@@ -75,6 +75,10 @@ def test_a_csv_file_has_the_index_as_columns():
     assert list(parse_table(data, "csv", as_arrow=False)) == ["ward", "2024", "2025"]
 
 
+def test_other_readers_see_missing_intervals_as_missing():
+    assert pd.read_parquet(io.BytesIO(write(FRAMES["cut"]))).value.isna().sum() == 1
+
+
 def test_lists_of_enums_round_trip():
     frame = pl.DataFrame({"sizes": [["s", "l"], None]}, {"sizes": pl.List(pl.Enum(["s", "m", "l"]))})
     assert read(write(frame), POLARS).schema == frame.schema
