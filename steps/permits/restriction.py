@@ -22,6 +22,7 @@ from comity.protocol.deciding.value_obligations import CONDITIONS
 from comity.protocol.writing.spelling import with_article
 from comity.steps.permits import original_types
 from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
+from comity.steps.permits.empty_exports import restrict_blank
 from comity.steps.permits.export_locks import TableSearch, require_decided
 from comity.steps.permits.frame_labels import require_permitted_labels
 from comity.steps.permits.masking import BatchMasker
@@ -80,6 +81,8 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
             left, a column nests fields that the permit cannot name, or the result cannot keep its class.
     """
+    if (blank := restrict_blank(value, permitted)) is not None:
+        return blank
     if keeps_class:
         return _restricted_in_class(value, permitted)
     if isinstance(value, ParquetTable):
