@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from comity.node.client.answers import VoteCause
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
+from comity.node.client.problems import first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.messages.catalogue import page_for
+from comity.node.messages.escaping import visible_word
 from comity.node.messages.terms import cause_form
 from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.writing.spelling import column_as_written
 
 _MODES: Final[Mapping[str, Mode]] = {"refuses": Mode.REFUSE, "defers": Mode.DEFER}
 """By the effect of one of Comity's own causes: the mode that it leads to."""
@@ -39,9 +43,24 @@ def causes_shown(
         )
 
     sentences = core.holdings.sentences_at(epoch) if epoch else core.sentences()
-    return [cause_form(cause, sentences) for mode, cause in ranked if leads(mode, cause)] or [
-        cause_form(cause, sentences) for _, cause in ranked
-    ]
+    shown = [cause for mode, cause in ranked if leads(mode, cause)] or [cause for _, cause in ranked]
+    forms = (cause_form(cause, sentences) for cause in shown)
+    return [_explain_empty_output(form, shown) if form.code == "extent_empty" else form for form in forms]
+
+
+def _explain_empty_output(form: TermForm, causes: Sequence[Cause]) -> TermForm:
+    """Add the withheld columns and a remedy. The cause's own sentence is frozen, because reports contain it."""
+    names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
+    if not names:
+        return form
+    columns = first_of([visible_word(column_as_written(name)) for name in sorted(names)])
+    message = f"{form.message}, and the withheld columns include {columns}"
+    if any(cause.code == "personal_kept" or "column_classes" in cause.parameters for cause in causes):
+        message += (
+            " (if SQL here or upstream takes these columns from a whole-row struct or JSON value, each inherits the"
+            " classes of the whole row: select the columns by name instead, and deduplicate with row_number())"
+        )
+    return replace(form, message=message)
 
 
 def with_modes(core: CoalitionCore, causes: Iterable[TermForm]) -> list[VoteCause]:

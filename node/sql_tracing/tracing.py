@@ -12,6 +12,7 @@ from typing import Any
 
 from comity.node.sql_tracing.columns import MACRO, MARK, UNNAMED, ColumnsOf, SqlSources
 from comity.node.sql_tracing.rewrites import PERHAPS, UnsureError, after_names, before_names, simplified, stem
+from comity.node.sql_tracing.row_structs import expand_row_structs
 from comity.node.sql_tracing.tables import Tables, exp, names_in, scopes, selects_of
 
 sqlglot: Any = import_module("sqlglot")
@@ -38,6 +39,7 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     tree = simplified(tree, dialect)
     tables = Tables(tree, dialect, columns_of)
     most, named = tables.most(tree), names_in(tree)
+    has_row_structs = dialect == "duckdb" and expand_row_structs(tree, tables.names())
     items = getattr(selects_of(tree)[0], "selects", None) or [exp.Star()]
     by_name = any(column.is_star for column in items) or any(
         union.args.get("by_name")
@@ -48,7 +50,8 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     try:
         if tables.unknown and result is not None:
             raise UnsureError
-        is_sure = not tables.unknown or tables.suppose(tree)
+        # What looks like a whole row could be a column of an unknown table.
+        is_sure = not tables.unknown or (tables.suppose(tree) and not has_row_structs)
         columns = _columns(tree, dialect, tables, most)
         if result is not None:
             return SqlSources(_matched(columns, result, most, by_name=by_name))

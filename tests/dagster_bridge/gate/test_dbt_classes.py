@@ -10,7 +10,7 @@ import pytest
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
+from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export, Purpose
 from dagster_runs import materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from world import policy_body
@@ -33,9 +33,11 @@ ASSETS = (
         "*/patients", "health", columns=(ColumnClass("name", "personal"), ColumnClass("days", "plain"))
     ),
     AssetRule("*/out/**", "outgoing"),
+    AssetRule("*/closed/**", "outgoing", export=Export(any_column=False, columns=("days",))),
     AssetRule("*/**", "internal"),
 )
 OUT = "{{ config(schema='out', materialized='table') }} "
+CLOSED = "{{ config(schema='closed', materialized='table') }} "
 PATIENTS, WARDS = "{{ ref('patients') }}", "{{ ref('wards') }}"
 LOOP = "{% for c in ['name'] %} upper({{ c }}) as {{ c }}_2, {% endfor %}"
 FILES = {
@@ -48,6 +50,10 @@ FILES = {
     "models/united.sql": OUT + f"select * from {WARDS} union all select * from {PATIENTS}",
     "models/looped.sql": OUT + f"select {LOOP} days from {PATIENTS}",
     "models/lost.sql": f"select {LOOP} days from {PATIENTS}",
+    # Closed exports that deduplicate through a whole-row struct. Only the last one cannot be traced.
+    "models/latest.sql": CLOSED + f"select unnest(arg_max(p, days)) from {PATIENTS} p group by name",
+    "models/fields.sql": CLOSED + f"select r.days from (select arg_max(p, days) as r from {PATIENTS} p)",
+    "models/opaque.sql": CLOSED + f"select r.days from (select list(p)[1] as r from {PATIENTS} p)",
     # Its table is older than its records.
     "models/kept.sql": "{{ config(materialized='incremental', on_schema_change='append_new_columns') }}"
     " select * from {{ ref('unpacked') }}",
@@ -91,6 +97,9 @@ async def test_no_name_reaches_an_outgoing_table(
         assert "its column 'name_2' may be made from the column 'name' of the class personal" in said
         assert [columns(each) for each in ("unpacked", "united", "looped")] == [["days"], ["beds"], ["days"]]
         assert made["out/united"]["comity/columns_withheld"] == ["label"]
+        assert {name for name in made if name.startswith("closed/")} == {"closed/latest", "closed/fields"}
+        assert made["closed/latest"]["comity/columns_withheld"] == ["name"]
+        assert "the withheld columns include days (if SQL here or upstream" in said
 
         changed = FILES | {"models/today.sql": f"select label as who, beds as days from {WARDS}"}
         assert len(await run(changed, "today", "history", "out/letters")) == 3

@@ -68,6 +68,44 @@ EXACT = {
     "with recursive r(a, b) as (select id, city from p union select b, a from r) from r": "id city, id city",
     "select memory.main.p.name as x, city from memory.main.p; -- done": "name, city",
 }
+LATEST = "(select id, arg_max(c, name) as r from p c group by id)"
+ROW_STRUCTS = {
+    "select unnest(arg_max(c, city)) from p c group by id": "id, name, city",
+    "select city, name as who from (select unnest(min_by(p, id)) from p)": "city, name",
+    "select arg_max(c, id).city as a, (first(c order by id)).name as b from p c": "city, name",
+    "select any_value(c)['City'] as a from p c join w using (id)": "city",
+    f"select r.city, upper((r).name) as a, t.r.id, r['city'] as b from {LATEST} t": "city, name, id, city",
+    f"select r.* from {LATEST}": "id, name, city",
+    f"with t as {LATEST} select unnest(r) from t": "id, name, city",
+    f"with t as {LATEST} select id, r.* exclude (id, name) from t": "id, city",
+    f"with t as {LATEST} select r.city, label from w join t using (id)": "city, label",
+    f"with t as {LATEST}, u as (select r.* from t) select city as a from u": "city",
+    "with c as (select name as city from p), t as (select last(c) as r from c) select r.city from t": "name",
+}
+AMBIGUOUS_STRUCTS = [
+    "select arg_max(s, id).city from p s, n",
+    "select arg_max(c, 1).city from (select {'city': name} as c, city from p) c",
+    "select arg_max(c, 1).city from (select {'city': name}, city from p) c(c, city)",
+    "select arg_max(c, 1).city from (select unnest({'c': {'city': name}}) as z, city from p) c",
+    "select arg_max(c, 1).city from (select unnest({'c': {'city': name}}), city from p) c",
+    "select arg_max(c, 1).city from (select z.c, city from (select {'c': {'city': name}} as z, city from p)) c",
+    "select arg_max(c, 1).city from (select z.*, city from (select {'c': {'city': name}} as z, city from p)) c",
+    "select arg_max(c_1, 1).city from (select 1 as c, {'city': name} as c, city from p) c_1",
+    "select unnest(arg_max(c, id, 2)) from p c",
+    "select city from (select unnest(first(c), recursive := true) from (select s, city from n, p) c)",
+    "select r.city from (select {'city': max(name)} as r, first(c) as r from p c)",
+    "select r.city from (select first(c) as r from p c union all select {'city': name} from p)",
+    "select r.city from (select first(c) as r, {'city': max(name)} as x from p c) t(x, r)",
+    f"select r.city from {LATEST} t, (select name as city from p) r",
+    f"select r.city from (select {{'city': name}} as r from p) a semi join {LATEST} t on true",
+    f"select r.city from (select p as r from (select id, name, name as city from p) p) a left join {LATEST} using (r)",
+    f"select r, to_json(r), r.to_json(), r.city, * from {LATEST}",
+    f"select r.name as city, city as x, r.* from {LATEST}",
+    f"select r.* replace (r.name as city) from {LATEST}",
+    f"select [r.city for r in [{{'city': t.r.name}}]] from {LATEST} t",
+    "with t as (select first(p) as r from p) from (with p as (select '' as name) select r.name from t)",
+    "with c as (from p), t as (select first(c) as r from c) from (with c as (select '' as name) select r.name from t)",
+]
 TRICKY = [
     "with recursive r(a, b, c) as (select name, '', '' from p union select c, a, b from r) from r",
     "with recursive p as (select * from p) select * from p",
@@ -194,6 +232,19 @@ def sources_in(database: duckdb.DuckDBPyConnection, sql: str) -> list[frozenset[
 def test_a_column_has_its_sources_and_no_others(database: duckdb.DuckDBPyConnection, sql: str) -> None:
     wanted = [{name.replace("o_W", "o W") for name in each.split()} for each in EXACT[sql].split(",")]
     assert sources_in(database, sql) == wanted
+
+
+@pytest.mark.parametrize("sql", ROW_STRUCTS)
+def test_traces_each_field_of_a_whole_row_struct(database: duckdb.DuckDBPyConnection, sql: str) -> None:
+    expected = [{name} for name in ROW_STRUCTS[sql].split(", ")]
+    assert sources_in(database, sql) == expected
+    forecast = dict(sql_sources(sql, "duckdb").columns)
+    assert [forecast.get(name, {name}) for name in database.sql(sql).columns] == expected
+
+
+@pytest.mark.parametrize("sql", AMBIGUOUS_STRUCTS)
+def test_ambiguous_struct_loses_no_source(database: duckdb.DuckDBPyConnection, sql: str) -> None:
+    sources_in(database, sql)
 
 
 @pytest.mark.mostly_slow(16)

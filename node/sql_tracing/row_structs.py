@@ -1,0 +1,181 @@
+"""Traces the fields of a whole-row struct in DuckDB, as in `unnest(arg_max(c, updated_at))`.
+
+sqlglot sees such a struct as one value, so every field would inherit the classes of every column. This module replaces
+each access to a field with an access to the original column. The rewritten query is only traced, never run. Wherever a
+name could mean something else, the query is left unchanged and keeps its conservative lineage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import Any, Final
+
+from comity.node.sql_tracing.columns import MARK, UNNAMED
+from comity.node.sql_tracing.rewrites import stem
+from comity.node.sql_tracing.tables import cte_of, exp, scopes
+
+_ROW_AGGREGATES: Final = (exp.ArgMax, exp.ArgMin, exp.First, exp.Last, exp.AnyValue)
+"""Aggregates that return their first argument from one row. Any other argument only selects that row."""
+
+
+def expand_row_structs(tree: Any, table_columns: Container[str]) -> bool:
+    """Rewrite the accesses to whole-row structs in a simplified query, and return whether there were any."""
+    calls = list(tree.find_all(*_ROW_AGGREGATES))
+    if not calls or _has_unclear_names(tree):
+        return False
+    rows = [(call, alias) for call in calls if (alias := _find_row_alias(call, tree, table_columns))]
+    selects, is_changed = list(tree.find_all(exp.Select)), False
+    for call, alias in rows:
+        value, select = _include_wrappers(call), call.parent_select
+        if field := _find_field(value):
+            value.parent.replace(exp.column(field, alias))
+            is_changed = True
+        elif _is_expansion(value.parent):
+            value.parent.parent.replace(exp.Column(this=exp.Star(), table=exp.to_identifier(alias)))
+            is_changed = True
+        elif value.parent.parent is select and isinstance(value.parent, exp.Alias):
+            for reader in selects:
+                is_changed |= _rewrite_reader(reader, select, value.parent.alias, alias)
+    return is_changed
+
+
+def _has_unclear_names(tree: Any) -> bool:
+    """Return whether the query has columns that it does not name, or CTEs that shadow each other."""
+    ctes = [cte.alias for cte in tree.find_all(exp.CTE)]
+    generators = tree.find_all(exp.UDTF, exp.Explode, exp.Columns, exp.Pivot, exp.PositionalColumn)
+    return (
+        len(set(ctes)) < len(ctes)
+        # An expansion that is not rewritten here later puts the whole query in doubt.
+        or not all(map(_is_expansion, generators))
+        or any(call.name.lower() == "unlist" for call in tree.find_all(exp.Anonymous))
+        or any(table.this.find(exp.Column) for table in tree.find_all(exp.Table))
+        or any(alias.columns for alias in tree.find_all(exp.TableAlias))
+    )
+
+
+def _is_expansion(node: Any) -> bool:
+    """Return whether a node is a select item `unnest(x)`, with no alias and no option such as `recursive`."""
+    if not isinstance(node, exp.Explode) or node.expressions:
+        return False
+    return isinstance(node.parent, exp.Alias) and bool(node.parent.alias.startswith(UNNAMED))
+
+
+def _include_wrappers(node: Any) -> Any:
+    """Return the outermost node that has the same value, apart from which row it comes from."""
+    while isinstance(node.parent, (exp.Paren, exp.Filter, exp.IgnoreNulls)) and node.arg_key == "this":
+        node = node.parent
+    return node
+
+
+def _find_field(value: Any) -> str:
+    """Return the field that `value.field` or `value['field']` reads, or an empty string."""
+    access = value.parent if value.arg_key == "this" else None
+    if isinstance(access, exp.Dot) and isinstance(access.expression, exp.Identifier):
+        return str(access.expression.name)
+    if isinstance(access, exp.Bracket) and len(access.expressions) == 1 and access.expressions[0].is_string:
+        return str(access.expressions[0].name.lower())
+    return ""
+
+
+def _list_sources(select: Any) -> list[Any]:
+    """Return the tables and subqueries that a SELECT reads, or none if it could see names from elsewhere."""
+    joins, first = select.args.get("joins") or [], select.args.get("from_")
+    if not first or select.find_ancestor(exp.Alias):
+        return []
+    if any(join.method or join.kind in ("SEMI", "ANTI") for join in joins):
+        return []
+    sources = [clause.this for clause in (first, *joins)]
+    is_simple = all(isinstance(node, exp.Table) or isinstance(node.this, exp.Select) for node in sources)
+    return sources if is_simple and not any(node.args.get("joins") for node in sources) else []
+
+
+def _find_row_alias(call: Any, tree: Any, table_columns: Container[str]) -> str:
+    """Return the alias of the table whose whole row an aggregate returns, or an empty string."""
+    argument = call.this.this if isinstance(call.this, exp.Order) else call.this
+    # With a count, `arg_max` returns a list.
+    if not isinstance(argument, exp.Column) or argument.table or call.args.get("count"):
+        return ""
+    name = str(argument.name)
+    if [source.alias_or_name for source in _list_sources(call.parent_select)].count(name) != 1:
+        return ""
+    # A column takes precedence over a table of the same name. DuckDB also generates names such as `id_1` and `f(x)`.
+    if name in table_columns or stem(name) != name or not name.isidentifier():
+        return ""
+    for word in tree.find_all(exp.Identifier):
+        if word.name == name and not isinstance(word.parent, (exp.Table, exp.TableAlias, exp.Column)):
+            return ""
+    return name
+
+
+def _find_source(reader: Any, writer: Any, struct: str) -> Any:
+    """Return the source through which `reader` reads `writer`, if the name `struct` can only mean its column."""
+    sources, names = _list_sources(reader), writer.named_selects
+    if list(map(stem, names)).count(stem(struct)) != 1 or "*" in names or UNNAMED in " ".join(names):
+        return None
+    merged = (key.name for join in reader.args.get("joins") or () for key in join.args.get("using") or ())
+    if struct in merged or struct in (source.alias_or_name for source in sources):
+        return None
+    for source in sources:
+        definition = cte_of(source) if isinstance(source, exp.Table) else source
+        if definition is not None and definition.this is writer and not _is_correlated(writer, reader):
+            return source
+    return None
+
+
+def _is_correlated(writer: Any, reader: Any) -> bool:
+    """Return whether `writer` may refer to tables joined before it, so that a copy could mean something else."""
+    is_joined = writer.find_ancestor(exp.Join) or reader.find_ancestor(exp.Join)
+    return bool(is_joined) and not all(isinstance(source, exp.Table) for source in _list_sources(writer))
+
+
+def _rewrite_reader(reader: Any, writer: Any, struct: str, row_alias: str) -> bool:
+    """Rewrite how `reader` accesses the column `struct`, in which `writer` selects a row of `row_alias`."""
+    source = _find_source(reader, writer, struct)
+    if source is None:
+        return False
+
+    def select_from_row(item: Any) -> Any:
+        clauses = writer.copy().args
+        select = exp.Select(
+            expressions=[item], **{key: clauses.get(key) for key in ("with_", "from_", "joins")}
+        )
+        return exp.Subquery(this=select)
+
+    paths, stars, is_changed = ([struct], [source.alias_or_name, struct]), list[Any](), False
+    for column in list(scopes.find_all_in_scope(reader, exp.Column)):
+        path, value = [part.name for part in column.parts], _include_wrappers(column)
+        if column.is_star:
+            stars += [column] if column.table == struct and not column.db and column.parent is reader else []
+        elif path in paths and _is_expansion(value.parent):
+            stars.append(value.parent.parent)
+        elif path in paths and (field := _find_field(value)):
+            value.parent.replace(select_from_row(exp.column(field, row_alias).as_(f"{MARK}field")))
+            is_changed = True
+        elif path[:-1] in paths:
+            column.replace(select_from_row(exp.column(column.name, row_alias).as_(f"{MARK}field")))
+            is_changed = True
+    if len(stars) == 1:
+        row = select_from_row(exp.Column(this=exp.Star(), table=exp.to_identifier(row_alias)))
+        is_changed |= _join_row(reader, source, writer.named_selects, stars[0], row)
+    return is_changed
+
+
+def _join_row(reader: Any, source: Any, names: Container[str], item: Any, row: Any) -> bool:
+    """Replace the item `struct.*` with all columns of `row`, if every other item is a plain column of `source`."""
+    others = [other.unalias() for other in reader.selects if other is not item]
+    star = item.this if item.is_star else exp.Star()
+    if reader.args.get("joins") or any(value for key, value in star.args.items() if key != "except_"):
+        return False
+    qualifiers = ("", source.alias_or_name)
+    if not all(
+        isinstance(other, exp.Column) and other.table in qualifiers and other.name in names
+        for other in others
+    ):
+        return False
+    source.set("alias", exp.TableAlias(this=exp.to_identifier(source.alias_or_name or f"{MARK}source")))
+    for other in others:
+        other.set("table", exp.to_identifier(source.alias))
+    row.set("alias", exp.TableAlias(this=exp.to_identifier(f"{MARK}row")))
+    reader.append("joins", exp.Join(this=row))
+    item.replace(exp.Column(this=star, table=exp.to_identifier(row.alias)))
+    return True
