@@ -204,6 +204,12 @@ class HeldModels:
             lacking.append(
                 f"{permitted.asset} reads its own table, which has only the columns that its permit allows"
             )
+        is_changed = withheld.get(model.id) or (permitted is not None and is_computed(permitted))
+        if is_changed and "constraint" in str(error).lower():
+            lacking.append(
+                "a withheld or masked column may violate a constraint. If so, remove that constraint. A failed"
+                " build leaves any old table in place, with the protected values that it contains"
+            )
         return "; ".join(lacking)
 
     def _values_of(self, model: Model) -> PermitValues | None:

@@ -13,6 +13,7 @@ import re
 import threading
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
@@ -102,6 +103,15 @@ _SHAPE_SETTINGS: Final = (
 """The settings of a model that name other columns, which have to exist."""
 
 
+@dataclass(frozen=True, slots=True)
+class Constraint:
+    """A constraint of a contract. `kind` is dbt's type, such as `not_null`, and `columns` are case-folded."""
+
+    kind: str
+    columns: set[str]
+    expression: str
+
+
 class Model:
     """A model, seed or snapshot that dbt builds, and the connection through which it does so."""
 
@@ -149,6 +159,26 @@ class Model:
     def has_contract(self) -> bool:
         """Whether dbt enforces the names and types of the columns."""
         return bool(self._node.contract.enforced)
+
+    def list_constraints(self) -> list[Constraint]:
+        """Return the constraints that DuckDB or PostgreSQL will enforce when dbt builds the model."""
+        is_table = self._node.config.materialized in ("table", "incremental")
+        if not (self.has_contract and self.has_driver and is_table):
+            return []
+        declared = [(rule, rule.columns) for rule in self._node.constraints]
+        for column in self._node.columns.values():
+            name = self.engine.quote(column.name) if column.quote else column.name
+            declared += [(rule, name) for rule in column.constraints]
+        constraints: list[Constraint] = []
+        for rule, columns in declared:
+            names = self._names_in(rule.expression if rule.type.value == "check" else columns)
+            constraints.append(Constraint(rule.type.value, names, rule.expression or ""))
+        return constraints
+
+    @property
+    def alias(self) -> str:
+        """The unquoted name of the model's table, without its schema."""
+        return str(self._node.alias)
 
     @property
     def has_header(self) -> bool:

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
 from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.restricting import restrict_query, withheld_columns
-from comity.steps.permits.column_names import allowed_names
+from comity.steps.permits.column_names import allowed_names, replaced_names
 from comity.steps.permits.export_locks import require_decided
 from comity.steps.permits.obligations import (
     NOT_ENFORCEABLE,
@@ -75,6 +76,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
             permitted_query = _query_from_table if is_computed(permitted) else _query_for_view
             model.sql, removed = permitted_query(model, permitted, shape)
+            require_constraints_met(model, list(types), withheld, replaced_names(types, permitted))
     except EngineUnavailableError:
         raise
     except EngineFailedError as exc:

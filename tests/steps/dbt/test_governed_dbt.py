@@ -38,6 +38,9 @@ MODELS = {
     "below_secret": "select * from {{ ref('secret') }}",
     "promised": "{{ config(materialized='table', contract={'enforced': true}) }} select 1 as id, 'p' as name",
     "strict": "{{ config(materialized='table', contract={'enforced': true}) }} select 1 as id, 'p' as name",
+    "custom": "{{ config(materialized='table', contract={'enforced': true}) }} select 1 as id, 'p' as name",
+    "constrained": """{{ config(materialized='table', contract={'enforced': true}) }}
+        select * from (values (1, 'p1', 'a'), (2, 'p2', 'b')) as v(id, name, "E mail")""",
     "passing": "{{ config(materialized='ephemeral') }} select 1 as id",
     "below_passing": "select * from {{ ref('passing') }}",
     "prepared": """{{ config(materialized='table', pre_hook='create temporary table made as select 3 as id, 4 as n') }}
@@ -67,7 +70,20 @@ FILES = {
     "models/schema.yml": """
 models:
 - {name: named, columns: [{name: id, data_tests: [unique]}, {name: name, data_tests: [unique]}]}
-- {name: promised, columns: [{name: id, data_type: integer}, {name: name, data_type: text}]}
+- name: promised
+  columns:
+  - {name: id, data_type: integer, constraints: [{type: not_null}]}
+  - {name: name, data_type: text, constraints: [{type: unique}, {type: check, expression: "name <> ''"}]}
+- name: custom
+  columns:
+  - {name: id, data_type: integer}
+  - {name: name, data_type: text, constraints: [{type: custom, expression: not null}]}
+- name: constrained
+  constraints: [{type: primary_key, columns: [id, NAME]}, {type: check, expression: "name is not null or id = 1"}]
+  columns:
+  - {name: id, data_type: integer}
+  - {name: name, data_type: text, constraints: [{type: not_null}]}
+  - {name: E mail, quote: true, data_type: text, constraints: [{type: not_null}, {type: unique}]}
 - name: strict
   columns: [{name: id, data_type: integer}, {name: name, data_type: text, constraints: [{type: not_null}]}]
 - {name: secret, columns: [{name: id, data_tests: [not_null]}]}
@@ -101,6 +117,8 @@ FIRST = {
     "model.shop.prepared": permit("id"),
     "model.shop.promised": permit("id"),
     "model.shop.strict": permit("id"),
+    "model.shop.custom": permit("id"),
+    "model.shop.constrained": permit(),
     "model.shop.program": permit("id"),
     "model.shop.hooked": permit("id"),
     "model.shop.growing": permit(),
@@ -117,6 +135,7 @@ FIRST = {
     "snapshot.shop.history": permit("id", "region"),
 }
 SECOND = {
+    "model.shop.constrained": permit("id", "E mail", fixed={"column": "E mail", "value": "hidden"}),
     "model.shop.growing": permit("id"),
     "model.shop.shaped": permit("id"),
     "model.shop.keyed": permit("n"),
@@ -239,7 +258,21 @@ def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
 def test_a_contract_keeps_the_shape_without_withheld_values(warehouse: Warehouse) -> None:
     assert warehouse.rows("select id, name from main.promised") == [(1, None)]
     assert warehouse.first.built["model.shop.promised"].columns == ["id"]
-    assert "the permit of clinic/it withholds 'name'" in warehouse.error("strict")
+    assert "withholds 'name', which violates the contract's not_null" in warehouse.error("strict")
+    assert "old table" not in warehouse.error("strict")
+
+
+@pytest.mark.parametrize("kind", ["not_null", "primary_key", "check", "unique"])
+def test_explains_a_violated_constraint_before_the_build(warehouse: Warehouse, kind: str) -> None:
+    message = warehouse.second.built["model.shop.constrained"].problem.message
+    assert message.count(f"which violates the contract's {kind} constraint") == 1
+    assert '"constrained" is still there' in message
+    assert warehouse.rows("select min(name) from main.constrained") == [("p1",)]
+
+
+def test_explains_a_custom_constraint_after_the_build_fails(warehouse: Warehouse) -> None:
+    assert "the permit of clinic/it withholds 'name'" in warehouse.error("custom")
+    assert "A failed build leaves any old table in place" in warehouse.error("custom")
 
 
 def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Warehouse) -> None:

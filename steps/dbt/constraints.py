@@ -1,0 +1,61 @@
+"""Refuses a dbt model before its build if withholding or masking a column would violate the model's contract."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.dbt.internals import Constraint, Model
+
+
+def require_constraints_met(
+    model: Model, columns: Sequence[str], withheld: Collection[str], replaced: Collection[str]
+) -> None:
+    """Raise `UnwritableError` if the restricted query violates a constraint on a withheld or replaced column."""
+    conflicts: list[str] = []
+    for constraint in model.list_constraints():
+        covered = [name for name in columns if model.engine.folded(name) in constraint.columns]
+        nulled = [name for name in covered if name in withheld]
+        changed = nulled or [name for name in covered if name in replaced]
+        if changed and _is_violated(model, constraint, covered, has_withheld=bool(nulled)):
+            action, names = "withholds" if nulled else "replaces the values of", ", ".join(map(repr, changed))
+            conflicts.append(
+                f"its permit {action} {names}, which violates the contract's {constraint.kind} constraint"
+            )
+    if not conflicts:
+        return
+    text = "; ".join(conflicts)
+    if withheld:
+        text += ". Under a contract, a withheld column is built as NULL"
+    text += ". Remove the constraint, or remove the column from both the model and its contract"
+    if model.relation() is not None:
+        text += (
+            f". The old table {model.name} is still there, with any protected values that it contains."
+            " Drop it, or rebuild it with --full-refresh after fixing the contract"
+        )
+    raise unwritable(NOT_ENFORCEABLE, text)
+
+
+def _is_violated(model: Model, constraint: Constraint, columns: Sequence[str], *, has_withheld: bool) -> bool:
+    if has_withheld and constraint.kind != "check":
+        return constraint.kind in ("not_null", "primary_key")
+    quoted = [model.engine.quote(name) for name in columns]
+    is_filled = " and ".join(f"{name} is not null" for name in quoted)
+    nulls = f"where not ({is_filled})"
+    duplicates = f"where {is_filled} group by {', '.join(quoted)} having count(*) > 1"
+    violations = {
+        "not_null": [nulls],
+        "unique": [duplicates],
+        "primary_key": [nulls, duplicates],
+        "check": [f"where not ({constraint.expression}\n)"],
+    }
+    # A check may qualify its columns with the table's name.
+    rows = f"{model.rows} as {model.engine.quote(model.alias)}"
+    return any(
+        model.engine.count(f"(select 1 as violation from {rows} {clause} limit 1)")
+        for clause in violations.get(constraint.kind, ())
+    )
