@@ -1,0 +1,58 @@
+"""The governed launcher with Dagster's own run queue, for instances whose other images lack Comity."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from dagster._daemon.run_coordinator.queued_run_coordinator_daemon import QueuedRunCoordinatorDaemon
+
+from dagster_runs import NO_COMPUTE_LOGS
+from fake_node import FakeNode, deferred, execute, refused
+from launching import launching
+from machine_tools import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+
+OTHER_TEAM = """
+import dagster as dg
+
+@dg.asset
+def count():
+    return 1
+
+defs = dg.Definitions([count])
+"""
+
+
+def test_launcher_decides_runs_from_dagsters_own_queue(tmp_path: Path, node: FakeNode) -> None:
+    node.governs("*/a", "*/other")
+    node.decisions = {"a": deferred, "other": refused}
+    coordinator = {"module": "dagster", "class": "QueuedRunCoordinator"}
+    with launching(tmp_path, node, run_coordinator=coordinator) as runs:
+
+        def launch(*assets: str) -> str:
+            run = runs.submit(*assets)
+            list(QueuedRunCoordinatorDaemon(interval_seconds=1).run_iteration(runs.process))
+            return run
+
+        waiting, denied = launch("a"), launch("other")
+        assert (runs.status(waiting), runs.status(denied), runs.launched) == ("FAILURE", "FAILURE", [])
+        assert "an approval by health/dpo" in runs.told(waiting)[0][0]
+        node.decisions["a"] = execute
+        approved, split, ungoverned = launch("a"), launch("a", "other"), launch("free")
+        assert set(runs.launched) == {approved, runs.tags(split)["narrowed_to"], ungoverned}
+
+
+def test_workers_without_comity_run_if_only_the_launcher_is_configured(tmp_path: Path) -> None:
+    (launcher,) = re.findall(r"(?m)^run_launcher: .*", (ROOT / "docs/launch.md").read_text())
+    (tmp_path / "dagster.yaml").write_text(NO_COMPUTE_LOGS + launcher)
+    (tmp_path / "other.py").write_text(OTHER_TEAM)
+    (tmp_path / "comity.py").write_text("raise ModuleNotFoundError('this image has no Comity')")
+    command = [sys.executable, "-m", "dagster", "asset", "materialize", "-f", "other.py", "--select", "count"]
+    variables = os.environ | {"DAGSTER_HOME": str(tmp_path), "PYTHONPATH": str(tmp_path)}
+    subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=120)
