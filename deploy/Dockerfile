@@ -16,8 +16,9 @@ COPY gossip gossip
 COPY node node
 COPY steps steps
 COPY dagster_bridge dagster_bridge
+# Pooled queries, agents' queries, and release reviews read tables on the node, so they need `tables` and `duckdb`.
 RUN uv venv --python /usr/local/bin/python3 /opt/comity \
-    && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python '.[node]'
+    && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python '.[node,tables,duckdb]'
 
 FROM python:3.13-slim-bookworm
 COPY --from=build /opt/comity /opt/comity
@@ -26,6 +27,7 @@ RUN mkdir -m 0700 /var/lib/comity && chown 10001:10001 /var/lib/comity
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
     COMITY_HOME=/var/lib/comity/home \
     HOME=/var/lib/comity \
+    TMPDIR=/var/lib/comity \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1
 USER 10001:10001

@@ -10,14 +10,15 @@
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #     kubectl exec -it comity-0 -c prepare -- bash
-#     comity node init --member clinic.example --listen 0.0.0.0:4001 --address node.clinic.example:4001
+#     comity init clinic.example --closed --listen 0.0.0.0:4001 --address node.clinic.example:4001
 #
-#   In that shell, found or join a coalition. Move keys/organization.pem off the volume, or avoid that file with
+#   Once you have set up your coalitions, move home/keys/organization.pem off the volume. Or avoid that file with
 #   `--organization-key ADDRESS`: add your vendor's program, or its module and the extra `pkcs11`, to the image.
-#   Then let the node start:
+#   After `init`, let the node start:
 #
 #     touch ~/start && sync
 #
+#   Run other commands, such as `comity coalition invite` or `join`, with `kubectl exec -it comity-0 -c node -- bash`.
 #   For a command that needs a stopped node, remove ~/start and run `kubectl delete pod comity-0`. The new pod waits.
 #
 # IF THE MACHINE DIES, Kubernetes starts no second pod until it knows that the first one has ended.
@@ -106,7 +107,9 @@ spec:
         accessModes: [ReadWriteOncePod]
         storageClassName: replicated
         resources:
-          requests: {storage: 20Gi}
+          # Shared tables can use up to `shares_bytes_max`, 20 GB by default. The rest is for records and backups.
+          # Kubernetes rejects a new size for an existing StatefulSet: keep your old value here, and expand the claim.
+          requests: {storage: 50Gi}
 ---
 # Workers reach the node here. Add this to node.toml, with your namespace, and issue tokens with `comity worker issue`:
 #

@@ -636,3 +636,12 @@ class NodeStatus(TypedDict):
     """The node's health in this coalition; empty if it is healthy. Nodes of earlier releases leave it out."""
     log: NotRequired[LogStatus | None]
     """The node's log; null if its key has none in this coalition. Nodes of earlier releases leave it out."""
+
+
+class CoalitionStatuses(TypedDict):
+    """The status of a node in each of its coalitions."""
+
+    statuses: dict[str, NodeStatus]
+    """The status in each available coalition, by name."""
+    unavailable: dict[str, str]
+    """The reason why each remaining coalition is unavailable, by name."""

@@ -1,4 +1,4 @@
-"""The doctor's checks of the machine: clock, packages, environment, port, disk, and the store's file.
+"""The doctor's checks of the machine: clock, packages, environment, systemd unit, port, disk, and the store's file.
 
 The store is read without a lock, and only if no node has it open: opening it as the node does would write to it.
 """
@@ -20,6 +20,7 @@ from comity.node.client.ending_forms import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.address import bind_problem, host_and_port
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import word
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.writing.toml_values import date_of
@@ -110,6 +111,17 @@ def environment(examined: Examination) -> list[DoctorFinding]:
         return [warning("environment", text, f"unset {' '.join(strange)}")]
     text = "only known values are set" if yamux else "nothing here changes how connections send"
     return [ok("environment", text)]
+
+
+def check_service_unit(examined: Examination, units: Path = SYSTEM_UNITS) -> Iterator[DoctorFinding]:
+    """Warn if systemd reads its unit from the node directory."""
+    for unit in find_linked_units(examined.home, units):
+        text = (
+            f"{unit} links into the node directory, so the node's user can edit the unit and become root."
+            " Review the file, and then replace the link with a copy"
+        )
+        copy = f"sudo install -m 0644 {word(unit.resolve())} {word(unit)}"
+        yield warning("home", text, f"{copy} && sudo systemctl reenable {word(unit.name)}", about=unit.name)
 
 
 def port(examined: Examination) -> Iterator[DoctorFinding]:
@@ -254,4 +266,4 @@ def is_set_back(path: Path, key: bytes) -> bool:
     return False
 
 
-CHECKS: Final = (clock, packages, environment, port, disk, store)
+CHECKS: Final = (clock, packages, environment, check_service_unit, port, disk, store)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
+import os
 import sys
 from importlib import resources
 from pathlib import Path
@@ -12,19 +12,25 @@ from comity.node.home.home import Home
 from comity.node.home.private_files import PUBLIC, write_file
 
 UNIT: Final = "comity-node.service"
+SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 
 
-def write_service_unit(home: Home) -> Path:
-    """Write the unit into the home. systemd can use it from there.
+def write_service_unit(home: Home) -> Path | None:
+    """Write the unit into the node directory, for root to copy to `SYSTEM_UNITS`.
+
+    Return None, and write nothing, outside Linux or for a user without a passwd entry, as in a container.
 
     Raises:
         ConfigError: the file cannot be written.
     """
+    user = _find_user_name() if sys.platform == "linux" else None
+    if user is None:
+        return None
     text = resources.files("comity.node.maintenance").joinpath(UNIT).read_text(encoding="utf-8")
     folder = _quoted(home.path.absolute())
     program = Path(sys.executable).with_name("comity")
     for before, after in (
-        ("User=comity\nGroup=comity\n", f"User={getpass.getuser()}\n"),
+        ("User=comity\nGroup=comity\n", f"User={user}\n"),
         ("COMITY_HOME=/var/lib/comity ", f"{_quoted(f'COMITY_HOME={home.path.absolute()}')} "),
         ("/opt/comity/bin/comity ", f"{_quoted(program).replace('$', '$$')} "),
         ("StateDirectory=comity\nStateDirectoryMode=0700\n", f"ReadWritePaths={folder}\n"),
@@ -38,6 +44,23 @@ def write_service_unit(home: Home) -> Path:
     path = home.path / UNIT
     write_file(path, text.encode(), mode=PUBLIC)
     return path
+
+
+def find_linked_units(home: Home, units: Path = SYSTEM_UNITS) -> list[Path]:
+    """List the system units that link into the node directory, where the node's user could edit them to gain root."""
+    folder = os.path.realpath(home.path)
+    return sorted(
+        unit for unit in units.glob("*.service") if Path(os.path.realpath(unit)).is_relative_to(folder)
+    )
+
+
+def _find_user_name() -> str | None:
+    import pwd
+
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:
+        return None
 
 
 def _quoted(value: object) -> str:

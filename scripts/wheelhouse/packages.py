@@ -36,13 +36,13 @@ NOT_CHECKED: Final = 75
 """The exit status of `advisories` if no service has answered. scripts/check knows it."""
 
 
-def brought(installed: Iterable[Distribution]) -> dict[str, set[str]]:
+def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -> dict[str, set[str]]:
     """Comity and all that it needs, directly or not, by canonical name. Each has the names of what it needs itself."""
     # The first of two equal names is the one that Python imports.
     by_name = {canonicalize_name(package.name): package for package in reversed(list(installed))}
     needs: dict[str, set[str]] = {}
     seen: set[tuple[str, str]] = set()
-    ahead = [(ROOT, extra) for extra in ("", *EXTRAS)]
+    ahead = [(ROOT, extra) for extra in ("", *extras)]
     while ahead:
         name, extra = ahead.pop()
         if (name, extra) in seen:

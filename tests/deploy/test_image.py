@@ -7,18 +7,23 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import re
 import select
 import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
+import venv
 from collections.abc import Iterator
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from packaging.utils import canonicalize_name
 
 from comity.node.home.config import CONFIG_BYTES_MAX, config_in
 from comity.node.home.home import Home
@@ -26,6 +31,8 @@ from comity.protocol.writing.toml_document import parse_toml
 from command_line import problem_of
 from houses import environment, found, short_folder
 from machine_tools import ROOT, cannot, tool
+from ports import free_ports
+from wheelhouse.packages import brought
 from world import NORTH
 
 FILE = ROOT / "deploy/Dockerfile"
@@ -35,6 +42,8 @@ SET, *SERVICES = yaml.safe_load_all(MANIFEST)
 POD = SET["spec"]["template"]["spec"]
 (PREPARE,), (NODE,) = POD["initContainers"], POD["containers"]
 EXAMPLES = re.findall(r"^#     (.*)$", MANIFEST, re.MULTILINE)
+RELEASED_PROBE = "comity node status --json"
+"""Manifests deployed from 0.5.0 still run this probe after their image is upgraded."""
 READY_S = 60.0
 NOBODY = 10_001
 ENTER = """
@@ -193,6 +202,51 @@ def _status_of(process: int, name: str) -> set[str]:
     return set(found[1].split())
 
 
+def link_image_packages(prefix: Path) -> None:
+    """Create a virtual environment that links only to the packages that the Dockerfile installs."""
+    venv.create(prefix, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(prefix)}))
+    (extras,) = re.findall(r"pip install .* '\.\[(.*)\]'", FILE.read_text())
+    installed = Path(sysconfig.get_path("purelib"))
+    by_name = {canonicalize_name(each.name): each for each in distributions(path=[str(installed)])}
+    needed = brought(by_name.values(), extras.split(","))
+    for entry in {file.parts[0] for name in needed for file in by_name[name].files or ()} - {".."}:
+        (packages / entry).symlink_to(installed / entry)
+    program = prefix / "bin/comity"
+    program.write_text(f"#!{prefix}/bin/python\nfrom comity.node.cli import main\nmain()\n")
+    program.chmod(0o755)
+
+
+@pytest.mark.slow
+def test_commands_and_probes_work_with_only_the_images_user_and_packages(place: Path) -> None:
+    user = int(last("USER").partition(":")[0])
+    if user in {entry.pw_uid for entry in pwd.getpwall()}:
+        cannot(f"user {user} has a passwd entry on this machine")
+    volume, prefix = place / "volume", place / "opt"
+    (init,) = (line for line in EXAMPLES if line.startswith("comity "))
+    assert init.removeprefix("comity ") in (ROOT / "docs/operate.md").read_text()
+    probes = {shlex.join(NODE[key]["exec"]["command"]) for key in NODE if key.endswith("Probe")}
+    partners, workers, page = (f"127.0.0.1:{port}" for port in free_ports(3))
+    settings = {
+        "init": re.sub(r"\S+:4001", partners, init),
+        "listen": {"workers": workers, "page": page},
+        "start": [*words_of("ENTRYPOINT"), *words_of("CMD")],
+        "probes": sorted({*probes, last("HEALTHCHECK").partition("CMD ")[2], RELEASED_PROBE}),
+    }
+    variables = last("ENV").replace(last("VOLUME"), str(volume)).split()
+    script = ["python", str(ROOT / "tests/support/image_first_use.py"), json.dumps(settings)]
+    workdir = last("WORKDIR").replace(last("VOLUME"), str(volume))
+    command = contained(volume, ["env", "-i", "-C", workdir, *variables, f"PATH={prefix}/bin", *script])
+    link_image_packages(prefix)
+    place.chmod(0o755)
+    volume.mkdir()
+    # This is how the kubelet prepares a new volume.
+    shutil.chown(volume, 0, POD["securityContext"]["fsGroup"])
+    volume.chmod(0o2770)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 # The manifest for Kubernetes
 
 
@@ -230,6 +284,9 @@ def test_the_services_lead_to_the_ports_that_the_examples_set() -> None:
         assert listens[port["targetPort"]] == f"0.0.0.0:{port['port']}"
         assert service["spec"]["selector"] == SET["spec"]["template"]["metadata"]["labels"]
     assert config.workers_names == (f"{SERVICES[0]['metadata']['name']}.default.svc",)
+    (claim,) = SET["spec"]["volumeClaimTemplates"]
+    volume_bytes = int(claim["spec"]["resources"]["requests"]["storage"].removesuffix("Gi")) * 2**30
+    assert volume_bytes >= 2 * config.shares_bytes_max
 
 
 @pytest.mark.slow

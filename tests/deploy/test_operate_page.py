@@ -20,9 +20,14 @@ def test_commands_of_the_page_exist() -> None:
 
 
 def test_what_the_container_is_told_is_a_command_too() -> None:
-    told = re.findall(r"comity-node \\\n +(node init .*)$", PAGE, re.MULTILINE)
+    told = re.findall(r"comity-node \\\n +(init .*)$", PAGE, re.MULTILINE)
     assert len(told) == 1
     assert problem_of(f"comity {told[0]}") == ""
+
+
+def test_container_survives_a_reboot_and_prometheus_survives_the_container() -> None:
+    assert re.findall(r"--restart (\S+)", PAGE) == ["unless-stopped"]
+    assert re.findall(r"--network (\S+)", PAGE) == ["host"]
 
 
 def test_places_and_users_are_those_of_the_files() -> None:

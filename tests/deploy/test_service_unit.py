@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import json
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -17,11 +18,15 @@ import trio
 from trio.testing import MockClock
 
 from comity.node.cli.operating.node_detach_and_stop import logout_warnings
+from comity.node.clock import SystemClock
 from comity.node.home.home import Home
+from comity.node.maintenance.doctor_findings import Examination
+from comity.node.maintenance.doctor_machine import check_service_unit
 from comity.node.maintenance.service_unit import write_service_unit
 from comity.node.telemetry.systemd import Readiness
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
+from command_line import comity
 from houses import environment, found, short_folder
 from machine_tools import ROOT, said_by, tool
 from world import NORTH
@@ -96,6 +101,32 @@ def test_systemd_takes_the_unit_of_a_home(place: Path) -> None:
     analyze = tool("systemd-analyze", "systemd")
     assert said_by(analyze, "verify", "--man=no", f"--root={root}", UNIT.name) == ""
     assert "/var/lib" not in unit.read_text()
+
+
+def test_init_and_doctor_advise_a_copy_that_the_node_cannot_edit(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(place)
+    home, root = Home(place / "a node"), root_with_the_unit(place)
+    printed = comity("init", "clinic.example", "--closed", "--home", home.path).output
+    copy, enable = re.findall(r"sudo (.*)", printed)
+    assert enable == "systemctl enable --now comity-node"
+    units = root / "etc/systemd/system"
+    examined = Examination(home, SystemClock(), {})
+    *install, target = shlex.split(copy)
+    subprocess.run([*install, f"{root}{target}"], check=True)
+    assert list(check_service_unit(examined, units)) == []
+
+    # `systemctl enable PATH` creates these links.
+    (units / UNIT.name).unlink()
+    for folder in (units, units / "multi-user.target.wants"):
+        folder.mkdir(exist_ok=True)
+        (folder / UNIT.name).symlink_to(home.path / UNIT.name)
+    (finding,) = check_service_unit(examined, units)
+    repair = finding.command.replace("sudo ", "").replace("systemctl ", f"systemctl --root={root} ")
+    subprocess.run(["sh", "-c", repair], check=True)
+    assert not [path for path in units.rglob("*") if path.resolve().is_relative_to(home.path)]
+    assert (units / UNIT.name).read_text() == (home.path / UNIT.name).read_text()
 
 
 def test_a_unit_with_a_fault_is_told(place: Path) -> None:

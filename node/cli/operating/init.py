@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -114,7 +113,7 @@ def init(
         "home": str(home.path),
         "member": wanted.member,
         "card": str(home.card),
-        "service": str(write_service_unit(home)) if sys.platform == "linux" else "",
+        "service": str(write_service_unit(home) or ""),
         **proposed,
     }
     show(value, at.as_json, lambda out: _say_made(out, value, home, key))
@@ -161,6 +160,7 @@ def _create_node(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> N
 
 def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Device | None) -> None:
     from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY
+    from comity.node.maintenance.service_unit import SYSTEM_UNITS
 
     out.print(
         f"Created the node of {value['member']} in {home.path}. Your organization is a coalition of one."
@@ -184,7 +184,8 @@ def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Devic
     out.print("  comity node start --detach")
     if value["service"]:
         out.print("Or let systemd run it from now on:")
-        out.print(f"  sudo systemctl enable --now {word(value['service'])}")
+        out.print(f"  sudo install -m 0644 {word(value['service'])} {SYSTEM_UNITS}/")
+        out.print("  sudo systemctl enable --now comity-node")
     out.print(
         "For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.",
         "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL.",

@@ -11,13 +11,19 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, fail
 from comity.node.cli.terminal.options import CommonOptions, number
-from comity.node.cli.terminal.output import Console, show, table
+from comity.node.cli.terminal.output import Console, print_json, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, term, when
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.answers import LogStatus, MemberStatus, Misbehaviour, NodeStatus
+    from comity.node.client.answers import (
+        CoalitionStatuses,
+        LogStatus,
+        MemberStatus,
+        Misbehaviour,
+        NodeStatus,
+    )
 
 app = new_app()
 
@@ -42,10 +48,17 @@ def status(
         float, number(0.0, WITHIN_S_MAX, "Wait at most this long, with --until.", metavar="SECONDS")
     ] = 30.0,
 ) -> None:
-    """Show the state of the node: which members it reaches, whether a decision is possible, and what is open."""
+    """Show the state of the node: which members it reaches, whether a decision is possible, and what is open.
+
+    To use the command as a health check, pass only `--json`. It then succeeds as long as the node responds, with any
+    number of coalitions and even without a quorum.
+    """
     from comity.node.client import NodeError
     from comity.node.core.covered_assets import OUT
 
+    if at.as_json and until is None and not at.coalition and at.hand().home.undecided is not None:
+        print_json(_fetch_statuses(at))
+        return
     try:
         with work("waiting", as_json=at.as_json) as shown:
             view = awaited_status(at.hand().reader(), until, within if until is not None else 0.0, shown.told)
@@ -66,6 +79,28 @@ def status(
     show(view, at.as_json, say)
     if is_late:
         raise typer.Exit(NEGATIVE)
+
+
+def _fetch_statuses(at: CommonOptions) -> CoalitionStatuses:
+    """Fetch every coalition's status. An unavailable one is only listed: the node still serves the others."""
+    from comity.node.client import NodeError
+    from comity.node.client.coalition_choice import UNKNOWN, label, present
+    from comity.node.coalition.memberships import home_coalitions
+    from comity.node.core.covered_assets import OUT
+
+    hand = at.hand()
+    client, coalitions = hand.reader(), list(home_coalitions(hand.home).values())
+    result: CoalitionStatuses = {"statuses": {}, "unavailable": {}}
+    for entry in present(coalitions):
+        name = label(entry, coalitions)
+        try:
+            result["statuses"][name] = client.within(entry.coalition or entry.name).status()
+        except NodeError as exc:
+            # UNKNOWN: the coalition was just joined, and the node has not loaded it yet.
+            if exc.code not in (OUT, UNKNOWN):
+                raise
+            result["unavailable"][name] = exc.message
+    return result
 
 
 def awaited_status(

@@ -7,6 +7,7 @@ from typing import Any, Final, get_args
 
 from comity.node.api.openapi import field_words, schemas_of
 from comity.node.client.answers import (
+    CoalitionStatuses,
     DecisionDetails,
     IntentDetails,
     IntentStanding,
@@ -50,6 +51,7 @@ PRINTED: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
 LISTS: Final = {"intent list": "the newest first", "waiting": "the oldest first"}
 """Commands that print a list, with its order."""
 BESIDE: Final = {
+    "node status": ("If the node has several coalitions and you specify none", CoalitionStatuses),
     "lineage show": ("If the asset has several partitions and you name none", PartitionList),
     "uses": ("With `--made`", AssetsMade),
 }

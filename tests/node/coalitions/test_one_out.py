@@ -53,6 +53,8 @@ def goes_on_at_home(north: Member) -> None:
     north.make("secret_patients")
     assert "the coalition study decides on north.example/released" in refusal(north, "released")
     assert "The coalition study is out: " in north.says("node", "status")
+    probed = north.comity("node", "status")
+    assert (list(probed["statuses"]), list(probed["unavailable"])) == (["home"], ["study"])
     assert "it is out" in findings(north, "in study")[0]["sentence"]
 
 
