@@ -20,6 +20,7 @@ import msgspec
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
 from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
+from comity.dagster_bridge.dagster_facts.leaving_signs import weak_signs
 from comity.dagster_bridge.dagster_facts.project_managers import AssetLoader
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.lake_tables import InLake
@@ -148,8 +149,12 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         say(f"waiting {left_s:.0f} s at most for {needs}")
 
     outcomes: set[StepOutcome] = set()
+    signs = weak_signs(definitions)
     for purpose, group in _by_purpose(versions, wish, options).items():
-        request = replace(form, outputs=[version.output() for version in group], purpose=purpose)
+        outputs = [
+            replace(out, has_reader=signs.has_reader(out.asset)) for out in map(_Version.output, group)
+        ]
+        request = replace(form, outputs=outputs, purpose=purpose)
         say(f"asking for a decision; versions: {len(group)}" + (f"; purpose: {purpose}" if purpose else ""))
         answer = decided(client, request, wish.wait_s, tell)
         try:

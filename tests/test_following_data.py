@@ -120,6 +120,7 @@ EXPORTS = [
     ("change_list", {0}, "as it is"),
     ("change_rules", replace(CLOSED, listed=True, lines=True)),
     *(("make", name) for name, way in WAYS.items() if not way.appends),
+    ("rename_export",),
     ("make", "files", 6),
     ("agent_makes", "people", "whole row"),
     ("preview",),
@@ -134,6 +135,7 @@ EXPORTS = [
     ("restore",),
     ("settle",),
     ("make", "files"),
+    ("rename_export",),
     ("change_list", set(), "as it is"),
 ]
 """Closed exports in each way, with a list of persons, a kill, an agent, a preview and a restore."""
@@ -273,4 +275,4 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
         or thorough
     )
     assert coalitions > 1 or all(done[f"make {step[1]}"] for step in IN_ENGINES if step[0] == "make")
-    assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"])
+    assert coalitions > 1 or (done["prune lake"] and done["replace analyzed"] and done["rename export"])

@@ -1,9 +1,9 @@
-"""Reads the signs that an asset leaves the organization from its group, its IO manager and its dbt model's folder."""
+"""Reads the signs that an asset leaves the organization from its group, its IO manager and its dbt model."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any, Final
@@ -13,12 +13,23 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import name_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
-from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving
+from comity.node.client.export_signs import managers_elsewhere, sign_of_leaving, suggest_export
 from comity.protocol.writing.spelling import asset_spelled
+from comity.steps.evidence.own_writes import OwnWrite, find_writes_in_source
 
 _DEFAULT_MANAGER: Final = "io_manager"
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
 """Settings of an IO manager that say where it writes."""
+_WRITES_FILE: Final = re.compile(
+    r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
+    r"""|unload(?=\s*\()|export(?=\s+data(?:base\s+['{]|\s+(?:options|with)\b)))""",
+    re.IGNORECASE,
+)
+"""SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be Jinja."""
+_COPIES_MODEL: Final = re.compile(
+    r"copy\s*(\(\s*select\s+\*\s+from\s*)?\{\{\s*this\s*\}\}\s*\)?\s*to\b", re.IGNORECASE
+)
+_COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
 
 
 def store_words(key: str, manager: object) -> list[str]:
@@ -40,11 +51,59 @@ def is_published(manager: object, path: str) -> bool:
     return published_by(publish, path) is not None
 
 
+def get_dbt_manifest(metadata: Mapping[str, Any]) -> Any:
+    return getattr(metadata.get(DBT_MANIFEST), "manifest", {})
+
+
+def get_dbt_node(metadata: Mapping[str, Any]) -> Any:
+    """Return an asset's node in dbt's manifest, or an empty dict if dbt does not build the asset."""
+    return get_dbt_manifest(metadata).get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
+
+
+def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
+    return str(get_dbt_node(metadata).get("config", {}).get("schema") or "")
+
+
+def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[OwnWrite]:
+    """Return how a dbt model writes files: through its materialization, its hooks, its macros, or its Python code.
+
+    With `is_restricted`, skip files that contain only the model's own table, to which Comity has applied the permit.
+    """
+    model = get_dbt_node(metadata)
+    config, path = model.get("config", {}), model.get("original_file_path") or ""
+    texts = [hook.get("sql", "") for hook in config.get("post-hook") or ()]
+    texts += _read_macros(get_dbt_manifest(metadata), model)
+    if is_restricted:
+        texts = [_COPIES_MODEL.sub(" ", text) for text in texts]
+    texts += (hook.get("sql", "") for hook in config.get("pre-hook") or ())
+    calls = {call.upper() for text in texts for call in _WRITES_FILE.findall(_COMMENTS.sub(" ", text))}
+    if config.get("materialized") == "external" and not is_restricted:
+        calls.add("external")
+    writes = [OwnWrite(call, path, 0) for call in sorted(calls)]
+    if model.get("language") == "python":
+        writes += find_writes_in_source(model.get("raw_code") or "", path)
+    return writes
+
+
+def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
+    """Yield the code of the macros that a model or its hooks call, directly or indirectly."""
+    queue: list[str] = list(model.get("depends_on", {}).get("macros", ()))
+    for name in queue:
+        macro = manifest.get("macros", {}).get(name, {})
+        queue.extend(set(macro.get("depends_on", {}).get("macros", ())).difference(queue))
+        yield macro.get("macro_sql", "")
+
+
+def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
+    """Call `suggest_export` for one of a step's outputs."""
+    node = context.job_def.asset_layer.asset_graph.get(key)
+    folder, schema = dbt_folder(node.metadata), get_dbt_schema(node.metadata)
+    return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
+
+
 def dbt_folder(metadata: Mapping[str, Any]) -> str:
     """The folder of a dbt model within its project; empty for another asset."""
-    manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
-    model: Any = manifest.get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
-    return "/".join(PurePosixPath(model.get("original_file_path") or "").parts[:-1])
+    return "/".join(PurePosixPath(get_dbt_node(metadata).get("original_file_path") or "").parts[:-1])
 
 
 @dataclass(frozen=True, slots=True)

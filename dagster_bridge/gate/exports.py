@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from types import NoneType
+from typing import Any
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext, function_of
-from comity.dagster_bridge.dagster_facts.leaving_signs import WeakSigns
+from comity.dagster_bridge.dagster_facts.leaving_signs import (
+    WeakSigns,
+    find_dbt_writes,
+    suggest_export_in_step,
+)
 from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.dbt_models import DbtModels
 from comity.dagster_bridge.gate.engine_outputs import is_in_engine
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.node.client import NodeClient, StepAnswer, StepForm
+from comity.node.client import NodeClient, PermittedOutput, StepAnswer, StepForm
 from comity.steps.course.errors import WriteRefused, refusing
-from comity.steps.course.exports import in_audit_mode, observe, send_note
+from comity.steps.course.exports import in_audit_mode, observe, send_audit_note
 from comity.steps.engines.exports import noting
 from comity.steps.engines.port import Engine
 from comity.steps.evidence.own_writes import own_writes
@@ -35,11 +40,17 @@ def send_if_unseen(
 ) -> None:
     """Let a closed export pass whose function has returned no table, if it has read only closed exports.
 
+    For an asset that is not an export and that nothing reads, report its columns to the node instead.
+
     Raises:
         WriteRefused: it has another input. The function has run by then.
     """
     under_permit = step.under_permit(context, key)
-    if under_permit is None or not under_permit.permitted.has_list:
+    if under_permit is None:
+        return
+    if not under_permit.permitted.has_list:
+        if step.dbt is None and value is not NoValueSentinel and not isinstance(value, NO_ROWS):
+            step.exports.report_unread_columns(under_permit.permitted, value)
         return
     if step.dbt is not None or is_in_engine(step, context, key, value):
         return
@@ -52,6 +63,13 @@ def send_if_unseen(
 
 def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs: WeakSigns) -> None:
     """Warn if an op seems to write or upload data. An export that returns no table is there to do that."""
+    for _, key in step.outputs_of(context):
+        if under_permit := step.under_permit(context, key):
+            step.exports.warn_if_suggested(under_permit.permitted, suggest_export_in_step(context, key))
+            if step.dbt is not None:
+                _warn_of_dbt_writes(
+                    step, under_permit.permitted, metadata_in(context, key), is_unread=key in signs.unread
+                )
     if step.dbt is not None:
         return
     scan = cache(partial(own_writes, function_of(context.op_def)))
@@ -64,6 +82,17 @@ def warn_of_own_writes(step: GovernedStep, context: StepExecutionContext, signs:
             step.exports.warn_if_sent(under_permit.permitted, scan, manager, is_unread=is_unread)
         elif not issubclass(origin.kind(), NO_ROWS):
             step.exports.warn_of_own_writes(under_permit.permitted, scan)
+
+
+def _warn_of_dbt_writes(
+    step: GovernedStep, output: PermittedOutput, metadata: Mapping[str, Any], *, is_unread: bool
+) -> None:
+    if output.export is not None:
+        step.exports.warn_of_own_writes(output, partial(find_dbt_writes, metadata, is_restricted=True))
+    elif step.exports.is_closed:
+        # Downstream models read an external model's file, but not a file that a hook writes.
+        writes = [write for write in find_dbt_writes(metadata) if is_unread or write.call != "external"]
+        step.exports.warn_if_sent(output, lambda: writes, is_unread=True)
 
 
 def note_model(step: GovernedStep, name: str) -> None:
@@ -85,13 +114,13 @@ class ObservedStep:
     def look_at(self, name: str, value: object) -> None:
         built = self._dbt.built(name) if self._dbt is not None and name in self._dbt.ids else None
         if built is not None and built.returned is not None:
-            send_note(self.client, self.form, built.returned)
+            send_audit_note(self.client, self.form, built.returned)
         elif not isinstance(value, NO_ROWS):
             observe(self.client, self.form, self.answer, name, lambda: value)
 
     def noting(self, name: str) -> AbstractContextManager[Callable[[Engine, str], None] | None]:
         """As `engines.exports.noting`, for the query of an output."""
-        return noting(in_audit_mode(self.answer, name), partial(send_note, self.client, self.form))
+        return noting(in_audit_mode(self.answer, name), partial(send_audit_note, self.client, self.form))
 
     def dbt_command(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt. It notes the columns of exports, if it is the dbt of this Python anyway."""

@@ -49,7 +49,7 @@ from comity.dagster_bridge.projects.selection import (
     part_of,
     partition_lacking,
 )
-from comity.dagster_bridge.projects.table_discovery import tables_of
+from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import DATA
@@ -115,15 +115,19 @@ def _trial_manager(base: str, home: str) -> object:
 # Describing
 
 
-def _tables(definitions: dg.Definitions) -> dict[str, Any]:
+def _tables(definitions: dg.Definitions, *, traces: bool) -> dict[str, Any]:
     """The tables that a project makes, and the assets that it only reads."""
     with contextlib.ExitStack() as opened:
         instance = None
-        if os.environ.get("DAGSTER_HOME"):
+        if os.environ.get("DAGSTER_HOME") and not traces:
             with contextlib.suppress(Exception):
                 instance = opened.enter_context(dg.DagsterInstance.get())
+        # The linter checks the code, so it ignores the columns of earlier materializations.
+        tables = (
+            trace_columns(definitions, tables_of(definitions)) if traces else tables_of(definitions, instance)
+        )
         return {
-            "tables": msgspec.to_builtins(tables_of(definitions, instance)),
+            "tables": msgspec.to_builtins(tables),
             "read": sorted(
                 "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys
             ),
@@ -295,12 +299,12 @@ def main(request: Mapping[str, Any]) -> None:
 
 
 def _answers(
-    asked: threading.Event, project: Any, trial: Any = None, run: Any = None
+    asked: threading.Event, project: Any, trial: Any = None, run: Any = None, *, traces: bool = False
 ) -> Iterator[dict[str, Any]]:
     """Do what the request asks for. This is the one place that turns any error of the project into an answer."""
     try:
         if trial is None:
-            yield _tables(loaded(**project)[0])
+            yield _tables(loaded(**project)[0], traces=traces)
             return
         definitions = governed_project(**project, **trial)
         if run is None:

@@ -13,19 +13,29 @@ from pathlib import Path
 from typing import Any, Final
 
 import dagster as dg
+from msgspec.structs import replace
 
 from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
 from comity.dagster_bridge.dagster_facts.column_facts import (
     COLUMN_LINEAGE,
     COLUMN_SCHEMA,
     DBT_ID,
-    DBT_MANIFEST,
+    column_notes,
     schema_columns,
 )
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
-from comity.dagster_bridge.dagster_facts.leaving_signs import dbt_folder, is_published, store_words
+from comity.dagster_bridge.dagster_facts.leaving_signs import (
+    dbt_folder,
+    find_dbt_writes,
+    get_dbt_manifest,
+    get_dbt_node,
+    get_dbt_schema,
+    is_published,
+    store_words,
+)
 from comity.dagster_bridge.dagster_facts.returned_values import syntax_of
 from comity.node.client.export_signs import MadeTable
+from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NO_ROWS
 
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
@@ -68,8 +78,30 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
                 bool(_words_in_sql(node.metadata)) or COLUMN_LINEAGE in node.metadata,
                 _gives_no_table(assets, output, node.metadata),
                 dbt_folder(node.metadata),
+                get_dbt_schema(node.metadata),
+                [write.call for write in find_dbt_writes(node.metadata)],
             )
     return [tables[path] for path in sorted(tables)]
+
+
+def trace_columns(definitions: dg.Definitions, tables: Sequence[MadeTable]) -> list[MadeTable]:
+    """Add the columns that SQL selects, and their sources. This parses every dbt model, so `init` skips it."""
+    graph, by_name = definitions.resolve_asset_graph(), {table.asset: table for table in tables}
+    by_model: dict[str, Sequence[str]] = {}
+    for key in graph.toposorted_asset_keys:
+        if (table := by_name.get("/".join(key.path))) is None:
+            continue
+        metadata, selected = graph.get(key).metadata, list[str]()
+        if model := get_dbt_node(metadata):
+            dialect = get_dbt_manifest(metadata).get("metadata", {}).get("adapter_type") or ""
+            inputs = {ref["name"]: by_model.get(ref["name"], ()) for ref in model.get("refs", ())}
+            selected = find_selected_columns(model.get("raw_code") or "", dialect, inputs)
+            if "*" in selected:
+                selected = list(dict.fromkeys([*selected, *_columns_in(metadata.get(COLUMN_SCHEMA))]))
+            by_model[model["name"]] = table.columns or selected
+        sources = {note.name: note.sources for note in column_notes(metadata)}
+        by_name[table.asset] = replace(table, selected=selected, sources=sources)
+    return list(by_name.values())
 
 
 # Columns
@@ -82,7 +114,7 @@ def _declared_columns(
     columns = _columns_in(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
         # dbt describes the columns that somebody wanted to explain. Only a contract names all.
-        node = _dbt_node(metadata)
+        node = get_dbt_node(metadata)
         if node.get("resource_type") == "seed" and (header := _seed_columns(node)):
             return header, True
         contract: Any = node.get("config", {}).get("contract") or {}
@@ -122,22 +154,16 @@ def _last_columns(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list
     return _columns_in(*(newest.metadata.get(name) for name in _COLUMNS)) if newest is not None else []
 
 
-def _dbt_node(metadata: Mapping[str, Any]) -> Any:
-    """An asset as dbt's manifest describes it; empty if it has no description."""
-    manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
-    return manifest.get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
-
-
 def _words_in_sql(metadata: Mapping[str, Any]) -> set[str]:
     """The words of a dbt model that may be columns."""
-    code: str = _dbt_node(metadata).get("raw_code") or ""
+    code: str = get_dbt_node(metadata).get("raw_code") or ""
     return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
 
 
 def _gives_no_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
     """Whether dbt builds an asset without a query, or its type or its code shows that its value is not a table."""
     if DBT_ID in metadata:
-        model = _dbt_node(metadata)
+        model = get_dbt_node(metadata)
         return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
     kind: Any = assets.node_def.output_def_named(output).dagster_type
     if kind.is_nothing or (isinstance(kind.typing_type, type) and issubclass(kind.typing_type, NO_ROWS)):

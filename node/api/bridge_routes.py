@@ -68,11 +68,12 @@ from comity.node.facts import published_assets
 from comity.node.facts.assets import asset_id
 from comity.node.facts.compared_columns import compared_columns
 from comity.node.facts.table_reads import undeclared_assets
+from comity.node.facts.unclassified_assets import check_new_version
 from comity.node.home.share_notes import shared_by_partners
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
-from comity.node.intents.deciding.returned_notes import note_returned
+from comity.node.intents.deciding.returned_notes import note_returned, track_readers
 from comity.node.intents.drafting.shares import audit_mode_shares, is_step_in_audit_mode
 from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.intents.work import (
@@ -115,6 +116,7 @@ async def submit(at: At, form: StepForm) -> Response:
         warnings, causes = at.project_rules.check(at.core, form, is_strict=is_strict)
         if form.follows:
             return is_observed, warnings, causes
+        track_readers(at.core, form)
         warnings += open_exports(at.core, form)
         return is_observed, warnings, causes if is_observed or causes else stop_unmatched(at.core, form)
 
@@ -230,6 +232,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
+        answer = replace(answer, warnings=check_new_version(at.core, asset, bytes.fromhex(answer.actuation)))
         if not is_shared():
             return answer
         versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]

@@ -15,9 +15,15 @@ ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
 """From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
 closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
 EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
+Reader: TypeAlias = Literal["unknown", "none", "declared", "observed"]
+"""`declared` and `none` come from the asset's own code location. `observed`: a step elsewhere has read the asset."""
 OUTGOING: Final = "outgoing"
 """The data class of exports."""
 REVIEW: Final = "comity policy review"
+ALL_WITHHELD_FIX: Final = (
+    "In its entry, move at least one column from `withhold` to `keep`, `mask`, or `keep_personal`, and publish the"
+    ' policy. If the asset is not an export, remove `keep` and `withhold`, and set data_class = "internal"'
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,19 @@ class ReturnedColumns:
     """The calls by which its code seems to write or upload data itself, such as `to_csv in definitions.py:14`."""
     is_unseen: bool = False
     """Whether the step returned no table."""
+    reader: Reader = "unknown"
+    """What the node knows about the asset's downstream readers. Ignored in requests."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings for the step's log. Ignored in requests."""
+
+    @property
+    def has_reader(self) -> bool:
+        return self.reader in ("declared", "observed")
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a step has reported on its result, as opposed to only on the asset's readers."""
+        return bool(self.columns or self.sign or self.is_unseen) or self.reader == "unknown"
 
 
 ColumnState: TypeAlias = Literal["kept", "kept_personal", "replaced", "withheld", "undecided"]
@@ -118,10 +137,16 @@ class ExportState:
     is_unseen: bool = False
 
     @property
+    def is_fully_withheld(self) -> bool:
+        return bool(self.columns) and all(column.state == "withheld" for column in self.columns)
+
+    @property
     def is_undecided(self) -> bool:
         """Whether the rules in force leave something for the review."""
         if self.is_unseen:
             return self.kind in ("unplaced", "open")
+        if self.is_fully_withheld:
+            return False
         return self.kind not in ("listed", "any") or any(c.state == "undecided" for c in self.columns)
 
 
@@ -134,3 +159,5 @@ class Exports:
     """By whole id: assets that are no exports and that no governed step reads, with their personal columns."""
     review: str = REVIEW
     """The command that decides on them."""
+    unclassified: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """By whole id: the personal columns of unread assets that match only `internal` wildcards of a closed policy."""

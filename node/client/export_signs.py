@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -16,6 +16,13 @@ _LEAVING: Final = re.compile(
     r"(^|[^a-z])(exports?|exported|outbound|outgoing|released|s?ftp|reverse_?etl|open_?data|anonymi[sz]ed|deidentified"
     r"|(for|to)_partners?|partner_(drop|exports?|extracts?|feeds?|reports?|shares?)|weitergabe|anonymisiert)([^a-z]|$)"
 )
+"""These words can stop a step, so a new word belongs in `_EXPORT_FOLDER`: an upgrade must not halt a pipeline."""
+_EXPORT_FOLDER: Final = re.compile(
+    r"(^|[^a-z])(extern(al)?|egress|outbox|deliverables?|data[_-]?shar(es?|ing)|reverse-etl)([^a-z]|$)"
+)
+"""Words in a folder, group, or schema that affect only proposals and warnings."""
+_IMPORT_FOLDER: Final = re.compile(r"(^|[^a-z])(raw|staging|stg|sources?|landing|inbound|imports?)([^a-z]|$)")
+"""A folder such as `raw/external` contains data from outside, rather than for outside."""
 _ELSEWHERE: Final = re.compile(
     r"S3|GCS|ADLS|Azure|BigQuery|Databricks|Redshift|Snowflake|Sheets|Http|(?<!file)://"
 )
@@ -33,6 +40,10 @@ class MadeTable(msgspec.Struct, frozen=True):
         traced: whether its SQL or its definition says which columns each of its columns is made from.
         tableless: whether Comity certainly gets no table or query from which it could drop a column.
         folder: the folder of a dbt model within its project.
+        schema: the custom schema of a dbt model.
+        file_writes: how a dbt model writes files, such as `COPY` or `external`.
+        selected: the columns that a dbt model's SQL or YAML shows, with `*` if it may have more.
+        sources: by column, the input columns that it is derived from under another name.
     """
 
     asset: str
@@ -46,13 +57,38 @@ class MadeTable(msgspec.Struct, frozen=True):
     traced: bool = False
     tableless: bool = False
     folder: str = ""
+    schema: str = ""
+    file_writes: Sequence[str] = ()
+    selected: Sequence[str] = ()
+    sources: Mapping[str, Sequence[str]] = {}
+
+    @property
+    def all_columns(self) -> Sequence[str]:
+        """Its declared or selected columns; empty unless all are known."""
+        return self.columns or (() if "*" in self.selected else self.selected)
 
     def leaves(self, *, is_closed: bool = False) -> str:
         """Why others probably get the data; empty if nothing says so. Only a closed policy looks at dbt's folders."""
         folder = self.folder if is_closed else ""
-        return sign_of_leaving(
+        sign = sign_of_leaving(
             self.asset, group=self.group, folder=folder, store=self.store, published=self.published
         )
+        if sign or not is_closed:
+            return sign
+        return suggest_export(self.asset, group=self.group, folder=folder, schema=self.schema)
+
+
+def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str = "") -> str:
+    """Return why an asset's location suggests an export, or an empty string. This never stops a step."""
+    places = {"key prefix": asset.rpartition("/")[0], "group": group, "folder": folder, "schema": schema}
+    for where, name in places.items():
+        text = name.lower()
+        match = _LEAVING.search(text) or (
+            None if _IMPORT_FOLDER.search(text) else _EXPORT_FOLDER.search(text)
+        )
+        if match:
+            return f"the word {match[2]} in its {where}"
+    return ""
 
 
 def managers_elsewhere(stores: Sequence[Sequence[str]]) -> set[str]:

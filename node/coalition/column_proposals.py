@@ -106,6 +106,9 @@ def _by_values(shape: ColumnShape) -> ColumnProposal:
         return ColumnProposal("withhold", "lists and fields can hold anything")
     if shape.type in ("text", "other"):
         return _for_text(shape)
+    if not shape.rows and shape.type != "boolean":
+        # pandas gives an empty column a numeric type, whatever it will contain.
+        return ColumnProposal("undecided", "it had no values in the runs so far")
     if shape.type == "whole":
         return _for_whole_numbers(shape)
     if shape.years >= _BIRTH_YEARS_MIN:

@@ -12,12 +12,13 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from pathlib import Path
 from textwrap import fill
 from typing import Any, Final
 
 from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_signs import MadeTable, managers_elsewhere
+from comity.node.client.export_signs import MadeTable, managers_elsewhere, suggest_export
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
@@ -38,7 +39,7 @@ ENTRIES_MAX: Final = 1_000
 """A policy has at most 1,024 entries."""
 
 
-_EXPORTS: Final = ("exports", "outgoing")
+EXPORT_PREFIXES: Final = ("exports", "outgoing")
 """Prefixes of assets that leave. The first that the project does not read gets an entry, so the rule is in use."""
 _WILDCARDS: Final = tuple(f"{WILDCARD}{name}" for name in USUAL_NAMES.split())
 _WILDCARD_KEYS: Final = frozenset(map(key_in_policy, _WILDCARDS))
@@ -114,6 +115,8 @@ class Proposal:
         leaves = table.leaves(is_closed=is_closed)
         elsewhere = not leaves and bool(table.store) and table.store[0] in unusual
         may_leave = f"its IO manager {table.store[0]} writes to another service" if elsewhere else ""
+        if is_closed and table.file_writes and not leaves:
+            may_leave = f"its dbt model writes a file ({', '.join(table.file_writes)})"
         return cls(table, personal, leaves, may_leave, bool(table.columns), is_closed=is_closed)
 
     @property
@@ -280,7 +283,7 @@ def proposed_files(
     if any(table.external_effect for table in tables):
         rules.append(_EFFECT)
         sentences.append('irreversible = "Somebody has to approve a step that cannot be undone."')
-    entries = _entries(notable, {table.asset for table in tables}, read)
+    entries = _entries(notable, {table.asset for table in tables}, read, is_closed=is_closed)
     head = [_POLICY.format(closed=_CLOSED if is_closed else ""), _personal_list(notable, is_closed=is_closed)]
     policy = [*head, _ENTRIES, *entries, "\n".join([*sentences, ""])]
     files = {TAXONOMY_FILE: TAXONOMY_TEMPLATE, RULES_FILE: "".join(rules), POLICY_FILE: "\n".join(policy)}
@@ -310,11 +313,19 @@ def shared_files(
     }
 
 
-def _entries(notable: Sequence[Proposal], written: Collection[str], read: Collection[str]) -> list[str]:
+def _entries(
+    notable: Sequence[Proposal], written: Collection[str], read: Collection[str], *, is_closed: bool
+) -> list[str]:
     """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
+    if is_closed:
+        # Column classes apply globally, and an `internal` entry would shadow the entry of its folder.
+        notable = [proposal for proposal in notable if proposal.is_outgoing]
     named, outside = {proposal.table.asset for proposal in notable}, set(read).difference(written)
-    others = [*_covering_paths(written, outside)] if written else ["**"]
-    prefixes = [prefix for prefix in _EXPORTS if not any(name.startswith(f"{prefix}/") for name in outside)]
+    cover = _list_folder_paths if is_closed else _covering_paths
+    others = [*cover(written, outside)] if written else ["**"]
+    prefixes = [
+        prefix for prefix in EXPORT_PREFIXES if not any(name.startswith(f"{prefix}/") for name in outside)
+    ]
     listed = _listed_keys(notable)
     # If a policy cannot hold all entries, it keeps those that withhold something.
     entries = [p.entry(listed) for p in sorted(notable, key=lambda proposal: not proposal.is_outgoing)]
@@ -323,7 +334,13 @@ def _entries(notable: Sequence[Proposal], written: Collection[str], read: Collec
         entries.append(f"# Later assets below {prefixes[0]}/ leave, too.\n{_entry(exports, 'outgoing')}")
         named.add(exports)
     last = len(entries)
-    entries += [_entry(path) for path in others if path not in named]
+    for path in (path for path in others if path not in named):
+        if reason := suggest_export(path) if is_closed else "":
+            entries.append(
+                f"# Each asset in this folder is probably an export: {reason}.\n{_entry(path, 'outgoing')}"
+            )
+        else:
+            entries.append(_entry(path))
     if len(entries) > ENTRIES_MAX:
         left, kept = len(entries) - ENTRIES_MAX, [entries[last - 1]] if last > ENTRIES_MAX else []
         entries[ENTRIES_MAX - len(kept) :] = [
@@ -382,6 +399,34 @@ def _wildcard_suffices(entry: AssetRule, proposal: Proposal | None) -> bool:
 
 def _entry(path: str, data_class: str = "internal") -> str:
     return f'[[assets]]\npattern = {quote(f"*/{path}")}\ndata_class = "{data_class}"\n'
+
+
+def _list_folder_paths(written: Collection[str], read: Collection[str]) -> Iterator[str]:
+    """Yield a pattern for each top-level key prefix and each export folder, without matching an external asset.
+
+    No `internal` pattern lies within another folder's, so changing a folder to `outgoing` covers all of it.
+    """
+    with_external = {folder for name in read for folder in _list_folders(name)}
+    beside_external = {"".join(_list_folders(name)[-1:]) for name in read}
+    exports, others = set[str](), set[str]()
+    for name in written:
+        folders = _list_folders(name)
+        free = [f"{folder}**" for folder in folders if folder not in with_external]
+        parent = "".join(folders[-1:])
+        exports.update([path for path in free if suggest_export(path)][:1])
+        if free:
+            others.add(free[0])
+        elif read:
+            others.add(name if parent in beside_external else f"{parent}*")
+    yield from sorted(exports)
+    yield from sorted(others - exports)
+    if not read:
+        yield "**"
+
+
+def _list_folders(asset: str) -> list[str]:
+    """Return the key prefixes of an asset, outermost first: `a/` and `a/b/` for `a/b/c`."""
+    return list(accumulate(f"{part}/" for part in parts_of(asset)[:-1]))
 
 
 def _covering_paths(written: Collection[str], read: Collection[str]) -> Iterator[str]:

@@ -88,10 +88,11 @@ class Location(msgspec.Struct, frozen=True):
     problem: str = ""
 
 
-def read_tables(projects: list[Project]) -> dict[str, Location]:
+def read_tables(projects: list[Project], *, traces: bool = False) -> dict[str, Location]:
     """Read the tables of code locations, by their file or module.
 
-    Each is loaded in a process of its own, because two can have a module of the same name.
+    Each is loaded in a process of its own, because two can have a module of the same name. With `traces`, SQL is
+    parsed for its columns, too.
     """
     locations: dict[str, Location] = {}
     at_once = os.cpu_count() or 1
@@ -102,7 +103,13 @@ def read_tables(projects: list[Project]) -> dict[str, Location]:
                 for next_project in projects[len(programs) : number + at_once]:
                     log = Path(logs, str(len(programs)))
                     programs.append(
-                        start_process("Dagster", _command(project=next_project), log, os.environ, speaks=True)
+                        start_process(
+                            "Dagster",
+                            _command(project=next_project, traces=traces),
+                            log,
+                            os.environ,
+                            speaks=True,
+                        )
                     )
                 name = project.file or project.module
                 name = f"{name} in {project.directory}" if name in locations else name

@@ -33,13 +33,13 @@ def kind_in(governance: Governance, asset: str) -> ExportKind | None:
         return "listed" if listed else "unlisted"
     if governance.exports_for(asset):
         return "any"
-    if _has_other_terms(asset):
+    if has_other_terms(asset):
         return None
     is_outgoing = any(class_within(rule.data_class, OUTGOING) for rule in governance.rules_for(asset))
     return "open" if is_outgoing else None
 
 
-def _has_other_terms(asset: str) -> bool:
+def has_other_terms(asset: str) -> bool:
     """Whether an asset is an agent's extract, or holds pooled figures."""
     return bool(source_of(asset)) or is_for_questions(asset)
 
@@ -59,7 +59,7 @@ def lacks_entry(core: CoalitionCore, asset: str, stated_sign: str = "") -> bool:
     """Whether an asset seems to leave, and no coalition of the node has an entry that says whether it does."""
     if not sign_for(core, asset, stated_sign):
         return False
-    if _has_other_terms(asset):
+    if has_other_terms(asset):
         return False
     bundles = (bundle for coalition in core.coalitions.present() for bundle in coalition.policies)
     return not any(_places(rule) for bundle in bundles if (rule := bundle.rule_for(asset)) is not None)

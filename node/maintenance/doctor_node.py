@@ -324,6 +324,10 @@ def exports(examined: Examination) -> Iterator[DoctorFinding]:
     closed = (export for export in listed.exports if export.kind != "open")
     if undecided := [export.asset for export in closed if export.is_undecided]:
         yield warning("exports", f"not all columns are decided in {_assets(undecided)}", review)
+    if listed.unclassified:
+        yield warning(
+            "exports", f"these unclassified assets may be exports: {_assets(listed.unclassified)}", review
+        )
     if listed.unread:
         # Most of these are reports for the organization itself.
         text = f"assets with personal columns that no governed step reads: {_assets(listed.unread)}"

@@ -17,7 +17,9 @@ MODELS_KEPT_MAX: Final = 4_096
 """Queries whose sources are cached: a process asks for the same models at each launch."""
 
 _CALL: Final = r"(?:(?!\}\}).)*\}\}"
-_SILENT: Final = re.compile(r"\{#.*?#\}|\{\{-?\s*config\s*\(" + _CALL, re.DOTALL)
+_ARGUMENTS: Final = r"""(?:"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?!\}\})[^"'])*\}\}"""
+"""Like `_CALL`, but skips strings, because a hook contains Jinja of its own."""
+_SILENT: Final = re.compile(r"\{#.*?#\}|\{\{-?\s*config\s*\(" + f"(?:{_ARGUMENTS}|{_CALL})", re.DOTALL)
 _BLOCK: Final = re.compile(r"\{%.*?%\}", re.DOTALL)
 _TABLE: Final = re.compile(r"\{\{-?\s*(?:ref|source|this)\b" + _CALL, re.DOTALL)
 _NAME: Final = re.compile(r"(\bas\s+)\w*(?:\{\{" + _CALL + r"\w*)+", re.DOTALL | re.IGNORECASE)
@@ -25,14 +27,22 @@ _MACRO: Final = re.compile(r"\{\{" + _CALL, re.DOTALL)
 _TEXT: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 
 
+def replace_jinja(code: str) -> str:
+    """Return a model's code as plain SQL, with placeholders for its macros and generated names."""
+    plain = _BLOCK.sub(" ", _replace_references(code))
+    return _MACRO.sub(_as_call, _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", plain))
+
+
+def _replace_references(code: str) -> str:
+    return _TABLE.sub(_as_table, _SILENT.sub(" ", code))
+
+
 @lru_cache(maxsize=MODELS_KEPT_MAX)
 def forecast(code: str, dialect: str) -> SqlSources:
     """The sources in the query of a model, compiled or with Jinja."""
-    plain = _TABLE.sub(_as_table, _SILENT.sub(" ", code))
-    sql = _NAME.sub(lambda match: f"{match[1]}{UNNAMED}{match.start()}x", _BLOCK.sub(" ", plain))
-    sql = _MACRO.sub(_as_call, sql)
+    sql = replace_jinja(code)
     sources = sql_sources(sql, dialect)
-    if sources.is_read or sql != plain:
+    if sources.is_read or sql != _replace_references(code):
         return sources
     # The database may understand what sqlglot does not. Any word may then be the name of a column.
     words = sorted(set(re.findall(r"[^\W\d]\w*", sql.lower())))

@@ -19,8 +19,13 @@ from comity.node.client.export_forms import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import governance_in, named_here
-from comity.node.facts.exports import kind_in, lacks_entry, review_command, sign_for
+from comity.node.facts.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
 from comity.node.facts.returned_columns import all_notes
+from comity.node.facts.unclassified_assets import (
+    find_observed_personal_columns,
+    find_personal_columns,
+    may_be_unclassified,
+)
 from comity.node.facts.undeclared_columns import classes_of_version
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Actuation
@@ -47,11 +52,37 @@ def exports_of(core: CoalitionCore) -> Exports:
     governance = governance_in(core)
     exports = list(export_states(core, governance))
     others = _own_assets(core).difference(export.asset for export in exports)
-    return Exports(exports, dict(_unread(core, governance, sorted(others))), review_command(core))
+    read = _assets_read(core)
+    unread = dict(_unread(core, governance, sorted(others - read)))
+    unclassified = dict(_find_unclassified(core, {export.asset for export in exports}, read))
+    return Exports(exports, unread, review_command(core), unclassified)
+
+
+def _find_unclassified(
+    core: CoalitionCore, exports: set[str], read: set[str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the unclassified assets with their personal columns. `read` are the assets that records show as inputs."""
+    if not is_closed(core):
+        return
+    notes, governance = all_notes(core), governance_in(core)
+    for asset in sorted({*notes, *_own_assets(core)} - exports):
+        _, note = notes.get(asset, (0, ReturnedColumns(asset, [])))
+        if not _is_responsible(core, governance, asset) or not may_be_unclassified(core, asset):
+            continue
+        # Releases up to 0.5.0 did not track readers.
+        if note.reader == "unknown" and asset in read:
+            continue
+        version = _newest(core, asset)
+        if (
+            columns := find_personal_columns(core, version)
+            if version
+            else find_observed_personal_columns(core, note)
+        ):
+            yield asset, columns
 
 
 def export_states(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
-    notes = all_notes(core)
+    notes = {asset: (at, note) for asset, (at, note) in all_notes(core).items() if note.has_result}
     for asset in sorted({*notes, *_own_assets(core)}):
         noted_at, note = notes.get(asset, (0, None))
         kind = _kind_of(core, governance, asset, note.sign if note is not None else "")
@@ -68,12 +99,15 @@ def _own_assets(core: CoalitionCore) -> set[str]:
 
 
 def _kind_of(core: CoalitionCore, governance: Governance, asset: str, sign: str) -> ExportKind | None:
-    """An asset without an entry belongs to the organization's own coalition, or to its only one."""
     kind = kind_in(governance, asset)
     if kind is not None:
         return kind
-    is_own = core.is_alone or len(core.coalitions.present()) == 1 or governance.governs(asset)
-    return "unplaced" if is_own and lacks_entry(core, asset, sign) else None
+    return "unplaced" if _is_responsible(core, governance, asset) and lacks_entry(core, asset, sign) else None
+
+
+def _is_responsible(core: CoalitionCore, governance: Governance, asset: str) -> bool:
+    """An asset without an entry belongs to the organization's own coalition, or to its only one."""
+    return core.is_alone or len(core.coalitions.present()) == 1 or governance.governs(asset)
 
 
 def _newest(core: CoalitionCore, asset: str) -> VerifiedRecord[Actuation] | None:
@@ -144,9 +178,8 @@ def _unread(
     core: CoalitionCore, governance: Governance, assets: Iterable[str]
 ) -> Iterator[tuple[str, list[str]]]:
     """The assets with personal columns that no step has read. Somebody outside of Comity may use them."""
-    read = _assets_read(core)
     for asset in assets:
-        if asset in read or not governance.governs(asset):
+        if not governance.governs(asset):
             continue
         table = _table(core, asset)
         if table is not None and table.personal:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from comity.node.client import NodeClient, NodeError, PermittedOutput, StepAnswer, StepForm, TermForm
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.export_forms import ExportTerms, ReturnedColumns
+from comity.node.client.export_signs import suggest_export
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError
@@ -77,6 +78,10 @@ class StepExports:
                     policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
         return policies
 
+    @property
+    def is_closed(self) -> bool:
+        return any(policy.get("closed") for policy in self._policies)
+
     def _lines_of(self, asset: str) -> _LocalLines:
         if asset not in self._lines:
             entries = [_entry_in(policy, asset) for policy in self._policies]
@@ -117,7 +122,7 @@ class StepExports:
         """
         if output.export is not None or output.asset in self._own_writes:
             return
-        if not any(policy.get("closed") for policy in self._policies):
+        if not self.is_closed:
             return
         writes = [_place_of(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)]
         places, line = self._unaccepted(
@@ -128,6 +133,18 @@ class StepExports:
                 f"{name_of(output)} is no export, but seems to write or upload data elsewhere: {places}. All its"
                 ' columns can leave there. If others get them, give it an entry with data_class = "outgoing".'
                 f" Otherwise add `{line}` to the entry that covers it."
+            )
+
+    def warn_if_suggested(self, output: PermittedOutput, reason: str) -> None:
+        """Under a closed policy, warn if an asset's location suggests an export and no entry acknowledges that."""
+        if not reason or output.export is not None or not self.is_closed:
+            return
+        patterns = (_entry_in(policy, output.asset).get("pattern", "*/**") for policy in self._policies)
+        paths = (AssetName.of_id(pattern).path for pattern in patterns)
+        if all("*" in path and not suggest_export(path) for path in paths):
+            self._client.warn(
+                f"{name_of(output)} looks like an export ({reason}), but the policy does not treat it as one. Add an"
+                ' entry for it with data_class = "outgoing" or "internal", and publish the policy.'
             )
 
     def _unaccepted(self, output: PermittedOutput, writes: Iterable[tuple[str, str]]) -> tuple[str, str]:
@@ -194,6 +211,15 @@ class StepExports:
         self._notes[returned.asset] = replace(returned, own_writes=self._own_writes.get(returned.asset, []))
         send_note(self._client, self._form, self._notes[returned.asset])
 
+    def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
+        """Report the columns of an asset that nothing reads, because its store may not show them to Comity."""
+        name = AssetName.of_id(output.asset).path
+        is_unread = any(form.has_reader is False and form.asset == name for form in self._form.outputs)
+        if is_unread and output.export is None and self.is_closed:
+            # The value's own class may raise anything.
+            with contextlib.suppress(Exception):
+                self.note(ReturnedColumns(output.asset, _names_in(value)))
+
     def note_stop(self, causes: Iterable[TermForm]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""
         for cause in (cause for cause in causes if cause.code == "personal_kept"):
@@ -203,7 +229,8 @@ class StepExports:
 
 
 def _place_of(write: OwnWrite) -> tuple[str, str]:
-    return write.call, f"{write.call} in {Path(write.path).name}:{write.line}"
+    line = f":{write.line}" if write.line else ""
+    return write.call, f"{write.call} in {Path(write.path).name}{line}"
 
 
 def note_table(
@@ -272,16 +299,23 @@ def observe(
         output = in_audit_mode(answer, name)
         if output is not None and (names := _names_in(described)):
             shapes = [] if is_relation(described) else shapes_in(described)
-            send_note(client, form, ReturnedColumns(output.asset, names, shapes))
+            send_audit_note(client, form, ReturnedColumns(output.asset, names, shapes))
 
 
-def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
-    """Tell the node the columns of an export, with their declared sources. No failure here stops a step."""
+def send_audit_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
+    """Call `send_note` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
+    step_client = client if isinstance(client, PatientClient) else PatientClient(client, 0.0)
+    for text in send_note(client, form, returned):
+        step_client.warn(text)
+
+
+def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> list[str]:
+    """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
     name = AssetName.of_id(returned.asset).path
     outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
     output = next(outputs, None)
     if output is None:
-        return
+        return []
     inputs = sorted({entry.asset for entry in form.inputs})
     note = replace(
         returned,
@@ -292,7 +326,8 @@ def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> 
         sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
     )
     with contextlib.suppress(NodeError):
-        PatientClient(client, 0.0).returned_columns(note)
+        return PatientClient(client, 0.0).returned_columns(note).warnings
+    return []
 
 
 def _entry_in(policy: dict[str, Any], asset: str) -> dict[str, Any]:

@@ -35,6 +35,7 @@ class OwnWrite:
     """Such as `to_csv`, or `COPY` for SQL."""
     path: str
     line: int
+    """0 if the line is unknown."""
 
 
 def own_writes(function: Callable[..., object]) -> list[OwnWrite]:
@@ -58,6 +59,14 @@ def own_writes_in_block(frame: FrameType) -> list[OwnWrite]:
                 continue
             if line <= (node.items[-1].context_expr.end_lineno or 0):
                 scan.read(path, [*node.items, *node.body], {**frame.f_globals, **frame.f_locals})
+    return scan.finished()
+
+
+def find_writes_in_source(source: str, path: str) -> list[OwnWrite]:
+    """Return the writing calls in code that is not imported, such as a dbt Python model."""
+    scan = _Scan()
+    with suppress(Exception):
+        scan.read(path, ast.parse(source).body, {})
     return scan.finished()
 
 

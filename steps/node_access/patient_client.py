@@ -13,6 +13,8 @@ from collections.abc import Callable
 from typing import Final
 
 from comity.node.client import (
+    ActuationAnswer,
+    ActuationForm,
     AnswerInvalidError,
     NodeClient,
     NodeError,
@@ -52,6 +54,7 @@ class PatientClient(AttestingClient):
         self._say_early = say
         self._say: Callable[[str], None] | None = None
         self._missed_at: float | None = None
+        self._warned: set[str] = set()
 
     def work_begins(self, say: Callable[[str], None]) -> None:
         """From now on wait for the node, and tell `say` about it."""
@@ -60,6 +63,15 @@ class PatientClient(AttestingClient):
     def warn(self, text: str) -> None:
         """Tell the people who run the work of something that does not stop it."""
         (self._say_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+
+    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+        """Record a result, and log each of the node's warnings once, however many partitions the step has."""
+        answer = super().actuate(form)
+        for text in answer.warnings:
+            if text not in self._warned:
+                self._warned.add(text)
+                self.warn(text)
+        return answer
 
     def _exchange(
         self,

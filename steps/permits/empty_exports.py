@@ -18,6 +18,9 @@ from comity.steps.tables.seen_tables import columns_in
 def restrict_blank(value: Any, permitted: PermittedOutput) -> RestrictedTable | None:
     """Return an empty table in place of an export without rows and columns, and None for any other value.
 
+    Comity's stores get the allowlisted columns, because CSV and DuckDB need at least one. A project's IO manager gets
+    no columns, as it would without Comity.
+
     Raises:
         UnwritableError: the export has no allowlist.
     """
@@ -32,4 +35,5 @@ def restrict_blank(value: Any, permitted: PermittedOutput) -> RestrictedTable | 
     blank: object = table
     if kind is not pa.Table:
         blank = pd.DataFrame() if isinstance(value, pd.DataFrame) else in_kind(table, POLARS)
-    return RestrictedTable(table, (), (), blank) if type(blank) is kind else None
+    header = pa.table({name: pa.nulls(0) for name in permitted.columns})
+    return RestrictedTable(header, (), (), blank) if type(blank) is kind else None

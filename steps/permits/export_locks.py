@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
-from comity.node.client.export_forms import REVIEW
+from comity.node.client.export_forms import ALL_WITHHELD_FIX, REVIEW
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
 from comity.protocol.writing.spelling import AssetName, assets_as_written
@@ -61,6 +61,9 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
         text = f"it seems to leave the organization, and no entry of the policy says whether it does{has}"
         cure = 'or give it an entry with data_class = "internal" or "outgoing"'
         raise unwritable("export_unplaced", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+    if export.kind == "unlisted" and export.withhold and not undecided_among(names, permitted):
+        text = f"it is a closed export, and the policy withholds all of its columns{has}. {ALL_WITHHELD_FIX}"
+        raise unwritable("export_unlisted", text, asset=permitted.asset)
     if export.kind == "unlisted":
         text = f"it is a closed export, and nobody has listed the columns that may leave{has}"
         cure = "or add `keep = [...]` to its entry and publish the policy"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
 _SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
 """Files that mark the folder of a project."""
+_ROWS_MAX: Final = 6
+"""The most assets that are listed one by one. More are summarized, so that the output fits on a screen."""
 DagsterOption = Annotated[
     Path | None,
     option(
@@ -51,7 +54,7 @@ def propose_rules(
 
     ruled = (folder / POLICY_FILE).exists()
     with work("reading the Dagster project", as_json=as_json):
-        locations = _read_project(dagster) if scripts is None else {}
+        locations = read_project(dagster) if scripts is None else {}
     read = {name: location for name, location in locations.items() if not location.problem}
     unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
     if unread and not read and not ruled:
@@ -87,7 +90,7 @@ def propose_rules(
     }
 
 
-def _read_project(dagster: Path | None) -> dict[str, Location]:
+def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Location]:
     """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
     from comity.node.dev.dagster_processes import Location, read_tables
     from comity.node.dev.project import NoProjectError, find_projects, only_definitions_in, require_packages
@@ -103,7 +106,7 @@ def _read_project(dagster: Path | None) -> dict[str, Location]:
     except ConfigError as exc:
         is_other = dagster is None and isinstance(exc, NoProjectError)
         return {} if is_other else {str(dagster or Path.cwd()): Location(problem=str(exc))}
-    return read_tables(projects)
+    return read_tables(projects, traces=traces)
 
 
 def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
@@ -138,6 +141,9 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
     else:
         out.print("No Dagster assets and no outputs of comity.step were found here.")
         out.print("If you have some, `comity policy template comity --dagster FILE` proposes their entries.")
+    if value["closed"] and len(proposals) > _ROWS_MAX:
+        _print_summary(out, proposals, value["policy"])
+        return
     if proposals:
         rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
         out.print("Look at these assets, and correct the rules if they are wrong:")
@@ -155,3 +161,22 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
         )
         out.print(f"To let only listed columns leave, run your pipeline once and then: {REVIEW}")
     out.print(f"For a first policy, edit only {value['policy']}.")
+
+
+def _print_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
+    reasons = Counter[str](row["leaves"] for row in proposals if row["leaves"])
+    exports = sum(bool(row["next_run"]) for row in proposals)
+    out.print(
+        f'Proposed {counted(exports, "export")}, with data_class = "outgoing". Check the entries in {policy}.'
+    )
+    examples = {row["leaves"]: row["asset"] for row in reversed(proposals)}
+    for reason, count in reasons.most_common(_ROWS_MAX):
+        out.print(f"  {counted(count, 'asset')}, such as {examples[reason]}: {reason}")
+    if len(reasons) > _ROWS_MAX:
+        out.print(f"  ... and {counted(len(reasons) - _ROWS_MAX, 'other reason')}")
+    personal = sum(bool(row["personal"]) for row in proposals)
+    out.print(
+        f"Columns look personal in {counted(personal, 'asset')}. To find missed exports, run in your project:",
+        f"  comity policy lint {word(policy)} --dagster .",
+        f"An export stores only allowlisted columns. Run your pipeline once, and then: {REVIEW}",
+    )

@@ -11,7 +11,7 @@ import typer
 
 from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, read_project, say_proposed_rules
 from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from comity.attestation.policy.count_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
+    from comity.node.coalition.governance_files import PolicySource
     from comity.node.coalition.warnings import FileWarning
     from comity.protocol.bodies.governance import Policy
 
@@ -50,6 +51,21 @@ MembersOption = Annotated[
         "The card of a member, so that its assets are known. Also for a member that joins later. May be "
         "repeated.",
         "--card",
+    ),
+]
+_TaxonomyOption = Annotated[
+    Path | None, option("FILE", "The taxonomy, to find classes that it lacks.", "--taxonomy")
+]
+_DbtOption = Annotated[
+    Path | None,
+    option("PATH", "A dbt project to compare the policy with: its folder, or its manifest.json.", "--dbt"),
+]
+_ProjectOption = Annotated[
+    Path | None,
+    option(
+        "PATH",
+        "A Dagster project to compare the policy with: its folder, or its definitions file.",
+        "--dagster",
     ),
 ]
 
@@ -119,21 +135,16 @@ def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
     "comity policy lint site/policy.toml --taxonomy site/taxonomy.toml",
     "comity policy lint site/policy.toml --card north/card.toml --card south/card.toml",
     "comity policy lint site/policy.toml --dbt shop",
+    "comity policy lint comity/policy.toml --dagster . --strict",
     "comity policy lint policy.cedar",
 )
 def lint_policy(
     at: CommonOptions,
     file: Annotated[Path, argument("FILE", "A policy file (TOML), or a file with rules alone (.cedar).")],
-    taxonomy_file: Annotated[
-        Path | None, option("FILE", "The taxonomy, to find classes that it lacks.", "--taxonomy")
-    ] = None,
+    taxonomy_file: _TaxonomyOption = None,
     card: MembersOption = None,
-    dbt: Annotated[
-        Path | None,
-        option(
-            "PATH", "A dbt project to compare the policy with: its folder, or its manifest.json.", "--dbt"
-        ),
-    ] = None,
+    dbt: _DbtOption = None,
+    dagster: _ProjectOption = None,
     strict: Annotated[bool, flag("--strict", "End with status 1 if there are warnings, too.")] = False,
 ) -> None:
     """Find errors and doubtful rules in a policy: where they are, and what was probably meant.
@@ -143,28 +154,37 @@ def lint_policy(
     compared with the members of your coalition, with the cards that you name, and with the assets that the node
     knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to
     your organization, or else to that of the first card.
+
+    With --dagster, the command loads every code location and reports stale entries, likely renames, unclassified
+    assets, and undecided columns. This needs no node, so you can run it with --strict in a pull request.
     """
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
+    from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.coalition.unclassed_columns import in_policy
     from comity.node.signing.known_names import known_members
 
-    names: list[FileWarning]
     members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    compared, left_open, of_lines = None, list["LeftOpen"](), dict[str, str]()
+    compared, project, left_open, of_lines = None, None, list["LeftOpen"](), dict[str, str]()
     if file.suffix == ".cedar":
-        if dbt is not None:
-            raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with dbt")
-        rules_path, rules, known, names = file, read_rules(file), PolicyNames(), []
+        if dbt or dagster:
+            tool = "dbt" if dbt else "Dagster"
+            raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with {tool}")
+        rules_path, rules, known, names = file, read_rules(file), PolicyNames(), list["FileWarning"]()
         problems = lint(rules, known)
     else:
         source = read_policy(file)
         rules_path, rules, of_lines = source.rules_path, source.policy.rules, source.lines.patterns
         known = PolicyNames.of(source.policy, published)
         names = name_warnings([file], taxonomy_file, members)
-        names += misspelt_assets([file], known_assets(at))
+        if dagster is not None:
+            differences, project = _compare_with_dagster(source, dagster, _find_member(at, card or ()))
+            names += differences
+        else:
+            assets = known_assets(at)
+            names += [*misspelt_assets([file], assets), *find_shadowed_exports(source, assets)]
         left_open += in_policy(source.policy)
         if dbt is not None:
             differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
@@ -179,6 +199,7 @@ def lint_policy(
         "names": names,
         "members": None if members is None else [member.id for member in members],
         "dbt": compared,
+        "dagster": project,
         "left_open": left_open,
         "obligations": obligations,
         "problems": [asdict(problem) for problem in problems],
@@ -200,7 +221,12 @@ def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> No
         out.print(f"{row['rule']}, for {assets}: {row['message']}")
     say_left_open(out, value["left_open"])
     out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
-    if has_entries:
+    if project := value["dagster"]:
+        locations = counted(len(project["locations"]), "code location")
+        out.print(f"Compared the policy with {counted(project['assets'], 'asset')} in {locations}.")
+        if unused := project["unused_patterns"]:
+            out.print(f"These `internal` entries are stale, because they match no asset: {first_of(unused)}")
+    if has_entries and (not project or value["dbt"]):
         _say_compared(out, value["members"], value["dbt"])
 
 
@@ -235,18 +261,55 @@ def _obligation_sentence(obliged: RuleObligation) -> str:
     return with_counting(obligation_form(obligation))
 
 
+def _find_member(at: CommonOptions, cards: Sequence[Path]) -> str | None:
+    """Return the organization that owns the project: that of the node directory, or else of the first card."""
+    from comity.node.coalition.cards import read_card
+
+    hand = at.hand()
+    if hand.home.config.exists():
+        return hand.config().member
+    return read_card(cards[0]).member if cards else None
+
+
+def _compare_with_dagster(
+    source: PolicySource, project: Path, member: str | None
+) -> tuple[list[FileWarning], dict[str, Any]]:
+    """Return the differences between a policy and a Dagster project, and a summary of what was compared."""
+    from comity.node.coalition.policy_project_comparison import ProjectComparison
+    from comity.node.coalition.scripted_tables import scripted_tables
+    from comity.node.coalition.shadowed_exports import find_shadowed_exports
+    from comity.node.dev.dagster_processes import ProjectFailedError
+    from comity.protocol.writing.spelling import AssetName
+
+    domains = sorted({AssetName.of_id(entry.pattern).member for entry in source.policy.assets} - {"*"})
+    if member is None and len(domains) > 1:
+        raise ConfigError(
+            f"The policy has entries for {first_of(domains)}. Specify your organization with --card FILE."
+        )
+    locations = read_project(project, traces=True)
+    for name, location in locations.items():
+        if location.problem:
+            # Without this location, the entries of its assets would look stale.
+            raise ProjectFailedError(
+                f"Cannot check the policy, because {name} did not load: {location.problem}"
+            )
+    tables = scripted_tables(project if project.is_dir() else project.parent)
+    tables += (table for location in locations.values() for table in location.tables)
+    external = {name for location in locations.values() for name in location.read}
+    comparison = ProjectComparison(source, tables, external, member or next(iter(domains), "member.invalid"))
+    warnings = [*find_shadowed_exports(source, comparison.ids.values()), *comparison.find_problems()]
+    unused = comparison.list_unused_patterns()
+    return warnings, {"locations": list(locations), "assets": len(tables), "unused_patterns": unused}
+
+
 def _compared_with_dbt(
     at: CommonOptions, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
 ) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
-    from comity.node.coalition.cards import read_card
     from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
     from comity.node.coalition.unclassed_columns import in_dbt
 
-    hand = at.hand()
-    member = hand.config().member if hand.home.config.exists() else None
-    if member is None and cards:
-        member = read_card(cards[0]).member
+    member = _find_member(at, cards)
     tables = read_dbt_project(project)
     differences, others = compare_with_dbt(file, policy, tables, member)
     compared = {"tables": len(tables), "member": member or "", "other_patterns": others}
@@ -371,7 +434,7 @@ def review(
         Path | None, option("FILE", "The policy file to edit instead of the project's.")
     ] = None,
     check: Annotated[
-        bool, flag("--check", "Only list, and end with status 1 if something is undecided.")
+        bool, flag("--check", "Only list, and end with status 1 if something is undecided or unclassified.")
     ] = False,
     yes: Annotated[
         bool, flag("--yes", "Accept all proposals, close the policy, and publish without asking.")
@@ -382,6 +445,9 @@ def review(
     The command shows each undecided column with its sources, the shape of its values and a proposal. It asks once for
     each export, and about assets that look like exports and have no entry. It knows an export's columns after a run,
     also a stopped one or one in audit mode. With partners, it sends a proposal.
+
+    It also lists shadowed exports and unclassified assets. An unclassified asset has personal columns, has no
+    downstream reader, and matches only `internal` wildcards. --yes does not classify these assets for you.
     """
     from comity.node.cli.rules.policy_review import review_project
 
@@ -407,6 +473,7 @@ def _write_draft(
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.next_epoch_drafts import draft_successor
+    from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.warnings import warning
     from comity.node.signing.hand import now
@@ -423,9 +490,11 @@ def _write_draft(
     if not changes:
         same = f"these are the policies of epoch {number - 1}, which is in force"
         raise ConfigError(f"nothing was drafted, because nothing would change: {same}")
+    assets = known_assets(at)
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or (), at.coalition)),
-        *misspelt_assets(files, known_assets(at)),
+        *misspelt_assets(files, assets),
+        *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
         *newly_shared(hand, file),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
     ]

@@ -44,6 +44,7 @@ from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from comity.node.coalition.policy_mistakes import AssetForecast, check_lines, require_known_classes
 from comity.node.coalition.protections import Comparison, examples_of
+from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.signed_successors import note_drafted
 from comity.node.maintenance.joining import join_coalition
 from comity.node.signing.hand import Hand, now
@@ -63,6 +64,9 @@ class AssetChange:
     asset: str
     gained: list[str]
     lost: list[str]
+
+    def describe_loss(self) -> str:
+        return f"{self.asset} loses a protection: Comity will no longer {', and no longer '.join(self.lost)}"
 
 
 def publish_project(
@@ -102,21 +106,21 @@ def publish_project(
         "policies": [policy.name for policy in policies],
         "changes": changes,
         "assets": list(map(asdict, effects)),
-        "warnings": [],
+        "warnings": [shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)],
         "outdated": [],
         "in_force": True,
         "missing": [],
     }
     if not changes:
         value["epoch"] = epoch - 1
+        if not at.as_json:
+            say_warnings(Console(), value["warnings"])
         show_lines(value, at.as_json, "These rules are in force already.")
         return
     doubts += newly_shared(hand, draft)
-    doubts += (
-        f"{change.asset} loses a protection ({'; '.join(change.lost)})" for change in effects if change.lost
-    )
+    doubts += (change.describe_loss() for change in effects if change.lost)
     members, taxonomy = known_members(hand.home.path, (), at.coalition), taxonomy_of(held, held.epochs[-1])
-    value["warnings"] = [
+    value["warnings"] += [
         *name_warnings(files, taxonomy_file, members, taxonomy),
         *misspelt_assets(files, assets),
         *warnings_of(sources, classes or taxonomy, draft.draft),

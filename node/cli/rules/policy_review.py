@@ -8,19 +8,28 @@ import stat
 from codecs import BOM_UTF8
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
 import typer
 
+from comity.node.cli.membership.coalition_words import say_warnings
+from comity.node.cli.rules.policy_outdated_assets import known_assets
 from comity.node.cli.rules.policy_publishing import in_coalition, project_files, publish_project
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.client import NodeError
 from comity.node.client.column_forms import ColumnShape
-from comity.node.client.export_forms import OUTGOING, REVIEW, ExportColumn, Exports, ExportState
+from comity.node.client.export_forms import (
+    ALL_WITHHELD_FIX,
+    OUTGOING,
+    REVIEW,
+    ExportColumn,
+    Exports,
+    ExportState,
+)
 from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.client.problems import first_of
 from comity.node.coalition.coalition_file import CoalitionFile
@@ -30,7 +39,10 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import write_missing
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
+from comity.node.coalition.warnings import FileWarning
+from comity.node.facts.export_entries import has_wildcard
 from comity.node.home.private_files import write_file
 from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand
@@ -67,6 +79,7 @@ class _Review:
     columns: list[_Column]
     lacks_entry: bool
     lacks_list: bool
+    is_fully_withheld: bool = False
 
     @property
     def name(self) -> str:
@@ -86,6 +99,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     updated = files_in_force(path, held) if has_partners and not named else {}
     source, exports = read_policy(path, updated or None), hand.reader().exports()
     policy = PolicyText(source.lines.document)
+    exports = _drop_classified(exports, policy)
     reviews, elsewhere = (
         [_review_of(export, policy) for export in exports.exports],
         _other_exports(hand, held),
@@ -98,10 +112,14 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     if not at.as_json:
         _say_unpublished(out, reviews, has_partners=has_partners)
     if check or not (yes or at.can_ask):
-        _list(at, reviews, exports, _undecided_in(elsewhere), check=check, is_for_all=is_for_all)
+        shadowed = list(find_shadowed_exports(source, known_assets(at)))
+        _list(at, reviews, exports, _undecided_in(elsewhere), shadowed, check=check, is_for_all=is_for_all)
         return
     for review in reviews:
         _decide(None if at.as_json else out, review, policy, yes=yes)
+    if not yes:
+        _prompt_for_classes(out, exports, policy)
+        exports = _drop_classified(exports, policy)
     closing = "Close the policy, so that an export without `keep` stores nothing?"
     if not source.policy.closed and (yes or typer.confirm(closing, default=True)):
         policy.close(OUTGOING)
@@ -117,6 +135,34 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     publish_project(at, [path], None, yes=yes or was_in_force)
     if not at.as_json:
         _say_elsewhere(out, _undecided_in(elsewhere))
+
+
+def _drop_classified(exports: Exports, policy: PolicyText) -> Exports:
+    """Remove the unclassified assets that already have an exact entry in the file."""
+    remaining = {
+        asset: columns
+        for asset, columns in exports.unclassified.items()
+        if has_wildcard(policy.entry_for(asset).get("pattern", "*/**"))
+    }
+    return replace(exports, unclassified=remaining)
+
+
+def _describe_unclassified(asset: str, columns: list[str]) -> str:
+    name = AssetName.of_id(asset).written_path
+    return f"{name} is unclassified: its step handles personal columns ({first_of(columns)}), and nothing reads it."
+
+
+def _prompt_for_classes(out: Console, exports: Exports, policy: PolicyText) -> None:
+    for asset, columns in exports.unclassified.items():
+        out.print("", _describe_unclassified(asset, columns))
+        answer = ""
+        while answer not in (OUTGOING, "internal", "skip"):
+            question = f"Type {OUTGOING} if it is an export, internal if it is not, or skip"
+            answer = str(typer.prompt(question, default="skip")).strip()
+        if answer != "skip":
+            policy.place(asset, answer)
+        if answer == OUTGOING:
+            out.print(f"To allowlist its columns, run it once, and then: {exports.review}")
 
 
 def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
@@ -221,7 +267,11 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
         )
         for column in filter(is_undecided, export.columns)
     ]
-    return _Review(export, columns, lacks_entry, "keep" not in entry and not export.is_unseen)
+    names = [column.name for column in export.columns]
+    is_fully_withheld = bool(names) and names_among(names, entry.get("withhold", ())) == names
+    return _Review(
+        export, columns, lacks_entry, "keep" not in entry and not export.is_unseen, is_fully_withheld
+    )
 
 
 def _values_in_words(column: ExportColumn) -> str:
@@ -235,6 +285,7 @@ def _list(
     reviews: list[_Review],
     exports: Exports,
     elsewhere: dict[str, list[str]],
+    shadowed: list[FileWarning],
     *,
     check: bool,
     is_for_all: bool,
@@ -251,6 +302,7 @@ def _list(
     ]
 
     def say(out: Console) -> None:
+        say_warnings(out, shadowed)
         for review in undecided:
             _say_review(out, review)
         _say_rest(out, reviews, exports)
@@ -260,8 +312,15 @@ def _list(
                 "Nothing was changed. Run the command at a terminal, or accept all proposals with --yes."
             )
 
-    show({"undecided": rows, "unread": exports.unread, "elsewhere": elsewhere}, at.as_json, say)
-    if undecided or (elsewhere and is_for_all):
+    value = {
+        "undecided": rows,
+        "unread": exports.unread,
+        "elsewhere": elsewhere,
+        "unclassified": exports.unclassified,
+        "warnings": shadowed,
+    }
+    show(value, at.as_json, say)
+    if undecided or (check and exports.unclassified) or (elsewhere and is_for_all):
         raise typer.Exit(NEGATIVE)
 
 
@@ -284,7 +343,19 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
         out.print(
             f"{review.name} seems to write or upload data itself: {first_of(review.export.own_writes)}."
         )
+    for review in (review for review in reviews if review.is_fully_withheld):
+        out.print(
+            f"{review.name} will fail, because the policy withholds all of its columns. {ALL_WITHHELD_FIX}."
+        )
+    for asset, columns in exports.unclassified.items():
+        out.print(_describe_unclassified(asset, columns))
+    if exports.unclassified:
+        out.print(
+            f'Add an exact entry for each unclassified asset, with data_class = "{OUTGOING}" or "internal".'
+        )
     for asset, columns in exports.unread.items():
+        if asset in exports.unclassified:
+            continue
         what = f"{assets_as_written(asset)} has personal columns ({first_of(columns)}), and no governed step reads it"
         out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
     undecided = [review.name for review in reviews if review.is_undecided]

@@ -1,4 +1,4 @@
-"""Keeps the columns that a step has returned for an export, for `comity policy review`. No record has them."""
+"""Keeps the columns that a step has returned for an export, and which assets have readers. No record has them."""
 
 from __future__ import annotations
 
@@ -7,12 +7,19 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.export_forms import ReturnedColumns
+from comity.node.client.export_forms import Reader, ReturnedColumns
+from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
-from comity.node.facts.exports import kind_in, lacks_entry
+from comity.node.facts.exports import is_closed, kind_in, lacks_entry
 from comity.node.facts.returned_columns import note_of
+from comity.node.facts.unclassified_assets import (
+    check_observed_columns,
+    is_internal_by_default,
+    may_be_unclassified,
+)
+from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, realm_foreseen
 from comity.node.store.notes import Returned
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, NAME_BYTES_MAX
 from comity.protocol.writing.identifiers import AssetId, has_form
@@ -54,15 +61,42 @@ def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns
         personal=[name for name in names if name in set(form.personal)],
         sign=form.sign[:NAME_BYTES_MAX],
         own_writes=[call[:NAME_BYTES_MAX] for call in form.own_writes[:OWN_WRITES_MAX]],
+        reader=earlier.reader if earlier is not None else "unknown",
+        warnings=[],
     )
-    row = Returned(core.identity.member, asset, core.clock.now(), msgspec.json.encode(note))
+    _save(core, note)
+    return ReturnedColumns(asset, names, warnings=check_observed_columns(core, note))
+
+
+def _save(core: CoalitionCore, note: ReturnedColumns) -> None:
+    row = Returned(core.identity.member, note.asset, core.clock.now(), msgspec.json.encode(note))
     core.coalitions.first.store.save(row)
-    return ReturnedColumns(asset, names)
+
+
+def track_readers(core: CoalitionCore, form: StepForm) -> None:
+    """Store which of a step's assets have downstream readers, so that recording a version needs no search."""
+    if not form.outputs or not any(map(is_closed, core.coalitions.present())):
+        return
+    outputs = {output.asset: output.has_reader for output in form.outputs}
+    readers: dict[str, Reader] = {}
+    if not realm_foreseen(core, form.credential, form.ticket).startswith(PREVIEW):
+        readers = {source.asset: "observed" for source in form.inputs if source.asset not in outputs}
+    for name, has_reader in outputs.items():
+        if has_reader is not None:
+            readers[name] = "declared" if has_reader else "none"
+    for name, reader in readers.items():
+        asset = asset_id(core, name)
+        if not has_form(asset, AssetId) or not is_internal_by_default(core, asset):
+            continue
+        note = note_of(core, asset) or ReturnedColumns(asset, [])
+        # A code location can withdraw only the readers that it has declared.
+        if (note.reader, reader) not in ((reader, reader), ("declared", "observed"), ("observed", "none")):
+            _save(core, replace(note, reader=reader))
 
 
 def is_of_interest(core: CoalitionCore, asset: str, sign: str) -> bool:
-    """Whether an asset is an export in any coalition, or seems to be one."""
-    if lacks_entry(core, asset, sign):
+    """Whether an asset is an export in any coalition, or may be one."""
+    if lacks_entry(core, asset, sign) or may_be_unclassified(core, asset):
         return True
     governances = (coalition.holdings.governance() for coalition in core.coalitions.present())
     return any(kind_in(governance, asset) for governance in governances if governance is not None)

@@ -149,6 +149,16 @@ class Operations:
                 self.oracle.true_record(shown["actuations"][0], rows, new, file, f"out/{name}")
                 self.made.setdefault((coalition, name), []).append(shown["target"])
 
+    def rename_export(self):
+        """A developer moves an export out of `out/`. Under a closed policy, its addresses must not go unnoticed."""
+        name = f"moved/table_{len(self.oracle.trail)}"
+        run = self.at.script(name, "people", self.given["batch"])
+        if run.success and self.oracle.own.closed:
+            is_reported = f"{name} is unclassified" in run.said
+            self.oracle.expect(is_reported, "a renamed export is silent", name, run.said)
+            self.oracle.no_marker(run.said, self.oracle.outgoing, f"the log of {name}")
+            self.done["rename export"] += 1
+
     def prune_lake(self):
         """The owner empties the Delta table, makes it again and prunes it. No file or log then has an old value."""
         path, oracle = self.place / WAYS["delta"].path, self.oracle

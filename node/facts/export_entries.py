@@ -1,0 +1,21 @@
+"""Tells whether a policy entry defines an export, or only makes assets `internal` by default."""
+
+from __future__ import annotations
+
+from comity.attestation.policy.releases import class_within
+from comity.node.client.export_forms import OUTGOING
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.writing.spelling import AssetName
+
+
+def is_export_entry(entry: AssetRule) -> bool:
+    return entry.export is not None or class_within(entry.data_class, OUTGOING)
+
+
+def has_wildcard(pattern: str) -> bool:
+    """Return whether a pattern has a wildcard in its path, as opposed to its member."""
+    return "*" in AssetName.of_id(pattern).path
+
+
+def is_internal_wildcard(entry: AssetRule) -> bool:
+    return entry.export is None and has_wildcard(entry.pattern) and class_within(entry.data_class, "internal")

@@ -1,0 +1,36 @@
+"""Lists the columns that a dbt model selects, from its unrendered SQL and the columns of the models that it reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+
+from comity.node.sql_tracing.columns import MARK
+from comity.node.sql_tracing.dbt_forecast import replace_jinja
+
+
+def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the names of a model's columns, with `*` for any that a star or a macro hides.
+
+    Args:
+        inputs: the columns of the models that it reads, by model name.
+    """
+    # sqlglot may be missing, and it raises more than its own errors.
+    with suppress(Exception):
+        sqlglot, qualify = import_module("sqlglot"), import_module("sqlglot.optimizer.qualify").qualify
+        dialect = dialect if sqlglot.Dialect.get(dialect) else ""
+        tree = sqlglot.parse_one(replace_jinja(code).lower(), read=dialect)
+        if not tree.is_star:
+            names = [item.alias_or_name if item.key in ("alias", "column") else "" for item in tree.selects]
+        else:
+            known = {
+                name.lower(): columns for name, columns in inputs.items() if columns and "*" not in columns
+            }
+            tables = {
+                name: dict.fromkeys(map(str.lower, columns), "unknown") for name, columns in known.items()
+            }
+            schema = {f"{MARK}schema": tables} if tables else None
+            names = qualify(tree, schema=schema, validate_qualify_columns=False).named_selects
+        return [name if name and not name.startswith((MARK, "_col_")) else "*" for name in names]
+    return ["*"]

@@ -1,0 +1,94 @@
+"""Closed proposals, and `comity policy lint --dagster`, which compares a policy with a project without a node."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.node.client.export_signs import MadeTable, sign_of_leaving
+from comity.node.coalition.governance_files import read_policy
+from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
+from comity.node.coalition.policy_project_comparison import ProjectComparison
+from comity.node.coalition.shadowed_exports import find_shadowed_exports
+from comity.node.sql_tracing.selected_columns import find_selected_columns
+from command_line import comity
+
+PEOPLE = MadeTable("people", columns=["email", "ward"])
+
+
+def propose(folder, tables, external=(), lines=""):
+    """Write a closed proposal, with additional lines in the entry of `partner_export`."""
+    files, _ = proposed_files(tables, external, is_closed=True)
+    files["policy.toml"] = files["policy.toml"].replace('/partner_export"\n', f'/partner_export"\n{lines}\n')
+    write_missing(folder, files)
+    return read_policy(folder / "policy.toml")
+
+
+def lint(source, *tables):
+    problems = ProjectComparison(source, tables, (), "a.example").find_problems()
+    return {problem["code"]: f"{problem['message']} ({problem['hint']})" for problem in problems}
+
+
+@pytest.mark.parametrize(("external", "fallback"), [((), "*/**"), (("crm/users",), "*/*")])
+def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallback):
+    names = ("a", "external_ids", "marts/a", "marts/x/b", "marts/external/c", "raw/external/d")
+    tables = [*(MadeTable(name, columns=["email"]) for name in names), MadeTable("e", schema="outbound")]
+    source = propose(tmp_path, tables, external)
+    assert {entry.pattern: entry.data_class for entry in source.policy.assets} == {
+        **dict.fromkeys(("*/e", "*/marts/external/c", "*/marts/external/**", "*/exports/**"), "outgoing"),
+        **dict.fromkeys(("*/marts/**", "*/raw/**", fallback), "internal"),
+    }
+    assert not list(find_shadowed_exports(source))
+    assert additions(source.policy, tables) == ("", "")
+    assert not sign_of_leaving("marts/external/c"), "a new word must not stop a step"
+
+
+def test_proposal_matches_no_external_asset(tmp_path):
+    written, external = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e"), ("f", "x/y/g", "external/h")
+    policy = propose(tmp_path, list(map(MadeTable, written)), external).policy
+    assert tuple(name for name in (*written, *external) if policy.entry_for(f"a.example/{name}")) == written
+
+
+def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path):
+    export = MadeTable("partner_export", parents=["people"])
+    source = propose(tmp_path, [PEOPLE, export], lines='keep = ["ward", "login"]\nwithhold = ["email"]')
+    assert lint(source, PEOPLE, export) == {}
+    assert "renamed" not in lint(source, PEOPLE)["entry_stale"]
+    problems = lint(source, PEOPLE, MadeTable("acme", parents=["people"]))
+    assert "likely renamed to acme" in problems["entry_stale"]
+    assert "may have personal columns (email)" in problems["asset_unclassified"]
+    wider = MadeTable(
+        "partner_export",
+        parents=["people"],
+        selected=["*", "WARD", "email", "login", "age"],
+        sources={"login": ["email"]},
+    )
+    assert "columns: login (kept, but personal), age (" in lint(source, PEOPLE, wider)["column_undecided"]
+
+
+@pytest.mark.parametrize(
+    ("sql", "columns"),
+    [
+        ("with t as (select ward, 1 as n from {{ ref('other') }}) select * from t", ["ward", "n"]),
+        ("select * exclude (email) from {{ ref('people') }}", ["ward"]),
+        ("select *, 1 as n from {{ ref('other') }}", ["*", "n"]),
+        ("select ward, {{ more() }} from {{ ref('people') }}", ["ward", "*"]),
+        ("select from from", ["*"]),
+    ],
+)
+def test_selected_columns_come_from_sql(sql, columns):
+    assert find_selected_columns(sql, "duckdb", {"people": PEOPLE.columns}) == columns
+
+
+@pytest.mark.slow
+def test_lint_loads_every_code_location(tmp_path):
+    propose(tmp_path / "comity", [PEOPLE, MadeTable("partner_export")])
+    (tmp_path / "workspace.yaml").write_text("load_from:\n  - python_file: a.py\n  - python_file: b.py\n")
+    asset = "import dagster as dg\n@dg.asset(deps={})\ndef {}():\n    return load()[['email']]\n"
+    (tmp_path / "a.py").write_text(asset.format([], "people"))
+    (tmp_path / "b.py").write_text(asset.format(["people"], "partner_people"))
+    command = ("policy", "lint", tmp_path / "comity/policy.toml", "--dagster", tmp_path, "--strict")
+    stale, unclassified = comity(*command, "--json", status=1).json["names"]
+    assert "renamed to partner_people" in stale["hint"]
+    assert unclassified["message"].startswith("partner_people has no entry")
+    (tmp_path / "b.py").write_text("import missing_package")
+    assert "b.py did not load" in comity(*command, status=2).errors

@@ -1,0 +1,206 @@
+"""Exports that a closed policy could miss: unclassified assets, shadowed patterns, and dbt models that write files."""
+
+from __future__ import annotations
+
+import re
+
+import dagster as dg
+import pandas as pd
+import pytest
+import typer
+
+import comity
+import dbt_locations
+from comity.dagster_bridge import govern
+from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
+from comity.node.cli.terminal.options import CommonOptions, SigningOptions
+from comity.node.coalition.rule_lines import PERSONAL_RULE
+from studies import NORTH, policy, studies
+from warehouse_clinic import step
+
+PEOPLE = pd.DataFrame({"email": [f"zorb{row}@mail.example" for row in range(60)], "ward": ["a", "b"] * 30})
+ENTRIES = {
+    "*/settled": "internal",
+    "*/out/learners": "internal",
+    "*/out/**": "outgoing",
+    "*/listed": 'outgoing\nkeep = ["ward"]',
+    "*/leaky": 'outgoing\nkeep = ["ward"]',
+    "*/**": "internal",
+}
+POLICY = 'closed = ["outgoing"]\n' + policy(ENTRIES, more='[column_classes]\npersonal = ["*email"]\n')
+
+
+class Project:
+    """A node under a closed policy, and a project folder that contains the policy."""
+
+    def __init__(self, here, folder):
+        self.node, self.folder = here.member(NORTH), folder
+        here.found("home", [self.node], POLICY, PERSONAL_RULE)
+        (folder / "comity").mkdir()
+        for file in here.site("home", POLICY, PERSONAL_RULE).glob("policy.*"):
+            (folder / "comity" / file.name).write_text(file.read_text())
+        (folder / "definitions.py").touch()
+        self.review = ("policy", "review", "--policy", folder / "comity/policy.toml")
+
+    def write(self, name, table=PEOPLE, inputs=()):
+        with step(self.node, inputs=list(inputs), outputs=[name], store=self.node.home / "data") as block:
+            block.write(name, table)
+
+    def materialize(self, assets, resources=None, **options):
+        """Run the assets, and return the run's log."""
+        definitions = dg.Definitions(assets=assets, resources=resources)
+        govern(definitions, home=self.node.home, code_root=self.folder, purpose="study")
+        with dg.DagsterInstance.ephemeral() as instance:
+            result = dg.materialize(assets, resources=resources, instance=instance, **options)
+            return "\n".join(entry.user_message for entry in instance.all_logs(result.run_id))
+
+    def list_unclassified(self):
+        return [asset.partition("/")[2] for asset in self.node.reader().exports().unclassified]
+
+
+@pytest.fixture
+def project(tmp_path):
+    with studies() as here:
+        yield Project(here, tmp_path)
+
+
+def find_unclassified(log):
+    assert "zorb" not in log
+    return sorted(re.findall(r"(\S+) is unclassified", log))
+
+
+def test_every_run_warns_and_the_check_fails_until_an_exact_entry_exists(project, caplog, monkeypatch):
+    project.write("people")
+    project.write("settled", inputs=["people"])
+    caplog.clear()
+    for name in ("people", "settled", "renamed", "renamed"):
+        project.write(name)
+    project.write("totals", PEOPLE[["ward"]], ["people"])
+    assert find_unclassified(caplog.text) == ["renamed"] * 2
+    project.node.says(*project.review, "--yes")
+    assert find_unclassified(project.node.says(*project.review, "--check", status=1)) == ["renamed"]
+    for options in (CommonOptions, SigningOptions):
+        monkeypatch.setattr(options, "can_ask", True)
+    monkeypatch.setattr(typer, "prompt", lambda *_, **__: "internal")
+    project.node.says(*project.review)
+    caplog.clear()
+    project.write("renamed")
+    assert not find_unclassified(caplog.text + project.node.says(*project.review, "--check"))
+
+
+class WriteOnly(dg.IOManager):
+    def handle_output(self, context, obj):
+        pass
+
+    def load_input(self, context):
+        raise NotImplementedError
+
+
+def define_people():
+    return dg.asset(name="people")(lambda: PEOPLE)
+
+
+@pytest.mark.slow
+def test_each_kind_of_dagster_asset_is_reported_once(project):
+    @dg.multi_asset(outs={"twin": dg.AssetOut(), "wards": dg.AssetOut()})
+    def twins(people):
+        return people, people[["ward"]]
+
+    @dg.op
+    def copy(table):
+        return table
+
+    @dg.graph_asset
+    def graph(people):
+        return copy(people)
+
+    @dg.asset
+    def sender(people) -> None:
+        pass
+
+    assets = [
+        *(define_people(), twins, graph, sender),
+        dg.asset(name="alias")(lambda people: people.rename(columns={"email": "contact"})),
+        dg.asset(name="records")(lambda people: people.to_dict("records")),
+        dg.asset(name="count", group_name="external")(lambda people: people.size),
+        dg.asset(name="parted", partitions_def=dg.StaticPartitionsDefinition(["a"]))(lambda people: people),
+        dg.asset(name="dropped", io_manager_key="drop")(lambda: PEOPLE),
+        dg.asset(name="harmless", io_manager_key="drop")(lambda people: people[["ward"]]),
+    ]
+    log = project.materialize(assets, {"drop": WriteOnly()}, partition_key="a")
+    expected = ["alias", "dropped", "graph", "parted", "records", "sender", "twin"]
+    assert find_unclassified(log) == project.list_unclassified() == expected
+    assert "count looks like an export (the word external in its group)" in log
+
+
+@pytest.mark.slow
+def test_readers_count_before_they_run_and_from_other_locations(project):
+    def define_both():
+        return [define_people(), dg.asset(name="settled")(lambda people: people)]
+
+    assert (
+        find_unclassified(project.materialize(define_both(), selection="people"))
+        == project.list_unclassified()
+        == []
+    )
+    project.materialize(define_both())
+    assert (
+        find_unclassified(project.materialize([define_people()])) == project.list_unclassified() == ["people"]
+    )
+    project.materialize([dg.asset(name="settled", deps=["people"])(lambda: PEOPLE)])
+    assert find_unclassified(project.materialize([define_people()])) == project.list_unclassified() == []
+
+
+@pytest.mark.slow
+def test_audit_mode_reports_unclassified_assets(project):
+    project.node.comity("audit-mode", "start", "*/**")
+    log = project.materialize([define_people(), dg.asset(name="renamed")(lambda people: people)])
+    assert find_unclassified(log) == project.list_unclassified() == ["renamed"]
+
+
+def test_publish_lint_and_review_list_shadowed_assets(project):
+    file = project.review[-1]
+    for command in (("policy", "publish", "--policy", file), ("policy", "lint", file), project.review):
+        assert "not protected as exports: out/learners" in project.node.says(*command)
+
+
+def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
+    with pytest.raises(comity.WriteRefused, match="policy review"):
+        project.write("out/mail", PEOPLE[["email"]])
+    assert "out/mail will fail" in project.node.says(*project.review, "--yes")
+    with pytest.raises(comity.WriteRefused, match="withholds all of its columns") as caught:
+        project.write("out/mail", PEOPLE[["email"]])
+    assert "review" not in str(caught.value)
+    assert "not in force" not in project.node.says(*project.review, "--check")
+
+
+@pytest.mark.slow
+def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
+    dbt_locations.fork_dbt(monkeypatch)
+    out = project.folder
+    configs = {
+        "settled": f"post_hook=\"copy {{{{ this }}}} to '{out}/a.csv'\"",
+        "printer": f"materialized='external', location='{out}/b.csv'",
+        "by_macro": "post_hook='{{ dump(this) }}'",
+        "listed": f"post_hook=\"copy {{{{ this }}}} to '{out}/listed.csv'\"",
+        "leaky": f"post_hook=\"COPY (from given) TO '{out}/d.csv'\"",
+        "renamed": "materialized='view'",
+    }
+    files = {
+        f"models/{name}.sql": f"{{{{ config({config}) }}}} select * from {{{{ ref('given') }}}}"
+        for name, config in configs.items()
+    }
+    files["models/given.sql"] = "select 'ada@mail.example' as email, 'a' as ward"
+    files["macros/dump.sql"] = f"{{% macro dump(t) %}} copy {{{{ t }}}} to '{out}/c.csv' {{% endmacro %}}"
+    definitions = dbt_locations.definitions(dbt_locations.write_project(out / "dbt", files))
+    traced = trace_columns(definitions, tables_of(definitions))
+    assert {tuple(table.selected) for table in traced} == {("email", "ward")}
+    log = project.materialize(list(definitions.assets), definitions.resources)
+    assert sorted(re.findall(r"(\w+) is no export, but seems to write", log)) == [
+        "by_macro",
+        "printer",
+        "settled",
+    ]
+    assert re.findall(r"the code of (\w+) seems to write", log) == ["leaky"]
+    assert find_unclassified(log) == ["by_macro", "printer", "renamed"]
+    assert (out / "listed.csv").read_text() == "ward\na\n"
