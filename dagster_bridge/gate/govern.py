@@ -128,7 +128,11 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         sources=sources_of(definitions, entry) if entry is not None else {},
         weak_signs=weak_signs(definitions),
     )
-    _place_gates(definitions, gate := Gate(options))
+    return _install_gate(definitions, Gate(options))
+
+
+def _install_gate(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
+    _place_gates(definitions, gate)
     return _with_sensors(definitions, gate)
 
 

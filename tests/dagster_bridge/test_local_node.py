@@ -151,6 +151,15 @@ def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
 
 
 @pytest.mark.slow
+def test_preview_without_rules_does_not_write_to_productions_store(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COMITY_PREVIEW", "pr-12")
+    assert not run(project).success
+    assert list((project / "production").iterdir()) == []
+
+
+@pytest.mark.slow
 def test_with_rules_a_developer_sees_what_production_would_withhold(project: Path) -> None:
     write_rules(project)
     first = run(project)
