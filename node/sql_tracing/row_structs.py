@@ -79,7 +79,7 @@ def _find_field(value: Any) -> str:
 
 def _list_sources(select: Any) -> list[Any]:
     """Return the tables and subqueries that a SELECT reads, or none if it could see names from elsewhere."""
-    joins, first = select.args.get("joins") or [], select.args.get("from_")
+    joins, first = select.args.get("joins") or (), select.args.get("from_")
     if not first or select.find_ancestor(exp.Alias):
         return []
     if any(join.method or join.kind in ("SEMI", "ANTI") for join in joins):
