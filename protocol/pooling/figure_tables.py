@@ -47,7 +47,7 @@ _HEADINGS: Final = {
 _LABELS: Final = {
     "n": "n",
     "persons": "persons",
-    "count": "{0}={1}, n (%)",
+    "count": "{0}, n (%)",
     "missing": "{0} missing, n (%)",
     "mean": "{0}, mean (SD)",
     "median": "{0}, median [quartiles]",
@@ -56,7 +56,8 @@ _IN_LINES: Final = ("mean of {}", "stddev of {}", "median of {}")
 """The figures that the lines of a Table 1 already show."""
 _CAUSES: Final = {
     "threshold": "too few persons are behind them. Ask for larger groups, and check your filter for a mistyped value.",
-    "values": "two persons dominate the values, or nearly all values are equal. Ask for larger groups, or a median.",
+    "values": "two persons dominate the values, nearly all values are equal, a code is rare, or sums of related"
+    " measures would reveal a few persons. Ask for larger groups or a median, or count codes with GROUP BY.",
     "remainder": "the table's total and the other groups would leave a few persons over. Merge the thin groups and the"
     " group with the range, with CASE or wider bins.",
     "earlier": "together with an earlier question they would reveal a few persons. Ask for other groups. If a"
@@ -87,8 +88,8 @@ class FigureTable:
         return self.headings[0] == _CHARACTERISTIC and row[0].text.startswith(_BINS.format(""))
 
 
-_PaperRow: TypeAlias = tuple[str, list[tuple[FigureCell, int]], bool]
-"""A label, each group's cell with its number of sites, and whether the row is exact."""
+_PaperRow: TypeAlias = tuple[str, list[tuple[FigureCell, str]], bool]
+"""A label, each group's cell with the sites that it rests on, and whether the row is exact."""
 
 
 def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> FigureTable:
@@ -135,11 +136,11 @@ def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool 
     key = bare_keys(terms, pooled.parts[0].plan)[0] if table.by else None
     names = ["all", *(value_text(group[0]) for group in table.groups[1:])]
     if "all" in names[1:] or any(group.type != "text" for group in table.by):
-        names[1:] = (f"{column_spelled(key.name) if key else 'group'}={name}" for name in names[1:])
+        names[1:] = (_label_level(column_spelled(key.name) if key else "group", name) for name in names[1:])
     headings = (_CHARACTERISTIC, *(heading for name in names for heading in (name, f"{name}_sites")))
     rows: list[tuple[FigureCell, ...]] = []
     for label, cells, is_exact in (*_paper_rows(table), *(_further_rows(table) if in_full else ())):
-        pairs = ((cell, FigureCell(f"{sites} of {table.asked}")) for cell, sites in cells)
+        pairs = ((cell, FigureCell(sites)) for cell, sites in cells)
         row = (FigureCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
         rows.append((*row, FigureCell("yes" if is_exact else "no")) if in_full else row)
     notes = ["n counts rows. A percentage is of the n in its column, missing values included."]
@@ -147,6 +148,10 @@ def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool 
         notes.append("The percentage beside a group's n is of all rows.")
     if table.by and key is None:
         notes.append(f"The groups are by {column_spelled(table.by[0].sql)}.")
+    if not table.has_all_levels:
+        notes.append(
+            "The terms list too many values for one table, so values that no site reported are omitted."
+        )
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
     return FigureTable(
@@ -159,10 +164,23 @@ def _paper_rows(table: TableOne) -> Iterator[_PaperRow]:
         figures = [figure for cell in line.cells for figure in cell.values()]
         is_exact = all(figure.is_point and figure.sites == table.asked for figure in figures)
         cells = [
-            (_paper_cell(line, cell, table.asked), min(figure.sites for figure in cell.values()))
-            for cell in line.cells
+            (_paper_cell(line, cell, table.asked), _label_sites(cell, table.asked)) for cell in line.cells
         ]
-        yield _LABELS[line.kind].format(line.column, line.level), cells, is_exact
+        subject = line.column if line.level is None else _label_level(line.column or "", line.level)
+        yield _LABELS[line.kind].format(subject), cells, is_exact
+
+
+def _label_level(column: str, level: str) -> str:
+    """Join a column and a level. `packyears=<10` would read as a comparison, so such levels get a colon."""
+    return f"{column}: {level}" if level.startswith(tuple("<>=≤≥")) else f"{column}={level}"
+
+
+def _label_sites(figures: Mapping[str, Estimate], asked: int) -> str:
+    """Describe the sites behind a cell. A site can release a mean but withhold its SD."""
+    sites, spread = next(iter(figures.values())).sites, figures.get("sd", Estimate()).sites
+    return (
+        f"{sites} of {asked}" if spread in (0, sites) else f"mean {sites} of {asked}, SD {spread} of {asked}"
+    )
 
 
 def _paper_cell(line: Line, figures: Mapping[str, Estimate], asked: int) -> FigureCell:
@@ -173,7 +191,7 @@ def _paper_cell(line: Line, figures: Mapping[str, Estimate], asked: int) -> Figu
         text = form.format(
             *(_bounds_text(figure, digits) if figure.sites else WITHHELD for figure in figures.values())
         )
-        mark = f" ({sites} of {asked})" if sites < asked else ""
+        mark = f" ({_label_sites(figures, asked)})" if sites < asked else ""
         return FigureCell(text + mark if sites else WITHHELD)
     count, percent = figures[line.kind], figures.get("percent")
     text = "unknown" if (count.low, count.high) == (0, None) else _bounds_text(count, str)
@@ -198,7 +216,7 @@ def _further_rows(table: TableOne) -> Iterator[_PaperRow]:
             for place, form in enumerate(_HEADINGS[figure.kind]):
                 if form not in _IN_LINES:
                     texts = (FigureCell(cells[place].text if cells else WITHHELD) for cells in shown)
-                    sites = (len(cell.sites) if cell else 0 for cell in given)
+                    sites = (f"{len(cell.sites) if cell else 0} of {table.asked}" for cell in given)
                     is_exact = all(cell and _is_exact(None, cell, table.asked) for cell in given)
                     yield form.format(column.name), list(zip(texts, sites, strict=True)), is_exact
 

@@ -9,8 +9,9 @@ from fractions import Fraction
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.answer_checks import GroupValues
+from comity.protocol.pooling.answer_checks import GroupValues, bare_keys
 from comity.protocol.pooling.figures import Figure, Group
+from comity.protocol.pooling.level_order import list_levels, order_levels
 from comity.protocol.pooling.merging import (
     Pooled,
     PooledBins,
@@ -32,7 +33,7 @@ _Levels: TypeAlias = dict[GroupValues, dict[str, PooledCell]]
 
 
 class Estimate(NamedTuple):
-    """The bounds of a figure, and the number of sites that gave it. The bounds of a count cover all sites."""
+    """The bounds of a figure, and the number of sites that it rests on."""
 
     low: float | None = None
     high: float | None = None
@@ -131,6 +132,9 @@ def _described(terms: Terms, pooled: Pooled) -> tuple[tuple[Group, ...], list[Co
 class TableOne:
     """The figures of a plan that `describes`. The first of the `groups` is `()`, and has all rows.
 
+    Levels and groups include every value that the terms list, unless that would exceed `CELLS_MAX`. In that case
+    `has_all_levels` is false, and only the values that a site has reported are included.
+
     Raises:
         DecodeError: the plan has another form, or the counts contradict each other.
     """
@@ -152,10 +156,28 @@ class TableOne:
         self.groups: list[GroupValues] = list(dict.fromkeys([(), *(group for _, group in self._given)]))
         if len(self.groups) * sum(map(len, self._levels.values())) > CELLS_MAX:
             raise DecodeError(f"a Table 1 has at most {CELLS_MAX:,} cells: choose keys with fewer values")
+        self.has_all_levels = self._add_listed_levels(
+            bare_keys(terms, pooled.parts[0].plan)[0] if self.by else None
+        )
         is_bounded = terms.person is None and not pooled.missing
         self._unlisted = Estimate(0, sum(least - 1 for least in pooled.least_groups) if is_bounded else None)
         self._totals = self._by_groups([self._count("", group, "rows") for group in self.groups])
         self.lines = [*self._total_lines(terms), *(line for key in self.columns for line in self._lines(key))]
+
+    def _add_listed_levels(self, by_key: Column | None) -> bool:
+        """Order all levels and groups, and add those that no site has reported. Return whether they fit."""
+        keys = {column: group for column in self.columns for group in grouping_of(column)[0]}
+        listed = {column.name: list_levels(column, group) for column, group in keys.items()}
+        listed_groups = list_levels(by_key, self.by[0]) if self.by else []
+        lines = sum(len({*self._levels[name], *listed.get(name, ())}) for name in {*self._levels, *listed})
+        fits = len({*self.groups, *listed_groups}) * lines <= CELLS_MAX
+        for column, group in keys.items():
+            levels = [*self._levels[column.name], *(listed[column.name] if fits else ())]
+            self._levels[column.name] = dict.fromkeys(order_levels(levels, listed[column.name], group))
+        if self.by:
+            groups = [*self.groups[1:], *(listed_groups if fits else ())]
+            self.groups[1:] = order_levels(groups, listed_groups, self.by[0])
+        return fits
 
     def cell(self, name: str, group: GroupValues, kind: str, level: GroupValues = ()) -> PooledCell | None:
         """A figure as the sites gave it. None if no site lists its group."""
@@ -166,15 +188,15 @@ class TableOne:
         return self._unlisted if cell is None else count_of(cell)
 
     def _settled(self, count: Estimate) -> Estimate:
-        """A count that follows exactly from other counts rests on all sites."""
-        return count._replace(sites=self.asked) if count.is_point else count
+        """Label a count that has an upper bound with all sites: its range includes the sites that withheld it."""
+        return count if count.high is None else count._replace(sites=self.asked)
 
     def _by_groups(self, counts: Sequence[Estimate]) -> list[Estimate]:
         """The count of all rows, and then those of the groups, which it bounds."""
         return [*map(self._settled, (counts[0], *within(counts[0], counts[1:])))]
 
     def _with_percent(self, name: str, count: Estimate, total: Estimate) -> dict[str, Estimate]:
-        return {name: count, "percent": self._settled(share_of(count, total, 100))}
+        return {name: count, "percent": share_of(count, total, 100)}
 
     def _count_line(
         self, kind: Literal["count", "missing"], name: str, level: str | None, counts: Sequence[Estimate]

@@ -34,21 +34,20 @@ from comity.protocol.pooling.figures import (
 from comity.steps.pooling.bin_runs import bin_runs
 from comity.steps.pooling.cell_ranges import on_grid
 from comity.steps.pooling.layers import GROUPS, PERSONS, Array, Cells
-from comity.steps.pooling.measures import Measure, is_dominated
+from comity.steps.pooling.levels import flag_countable, split_by_value
+from comity.steps.pooling.measures import SOLVABLE_VALUES, Measure, is_dominated
 from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.subtraction import Basis, Checker, Claim
 from comity.steps.tables.duckdb_types import quoted
-from comity.steps.tables.pandas_types import pd
 
 WITHHELD_MAX: Final = 200
 """Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
-_SOLVABLE_VALUES: Final = 3
-"""A count, a sum and a sum of squares tell how often each of so many known values occurs."""
 _COUNTS: Final = ("rows", "values", "persons")
 _REASONS: Final = {
     "threshold": "too few persons are behind it",
-    "values": "two persons dominate its values, or nearly all values are equal",
+    "values": "two persons dominate its values, nearly all values are equal, a code is rare, or sums of related"
+    " measures would reveal a small group",
     "remainder": "with the table's total and the other groups, it would reveal a small group",
     "earlier": "beside earlier answers, it would reveal a small group",
     "memory": "the memory of earlier answers is lost or full, or does not recognise the table",
@@ -214,11 +213,18 @@ class _Figures:
                 self._without_memory(figure, passes)
             elif figure.kind != "squares":
                 self.claims[figure] = self._claim(figure, passes)
+        if checker is not None:
+            self._refuse_solving_groups(checker)
+            for figure in (figure for figure in plan.figures if figure.kind == "squares"):
+                if of_sum := self.claims.get(Figure("sum", figure.column)):
+                    self.claims[figure] = self._claim_squares(table.measures[figure.column], of_sum.exact)
 
     def rows(self) -> tuple[Row, ...]:
         """The rows of the answer, once the claims are settled."""
         for figure, claim in self.claims.items():
             behind = self._groups.behind(figure.column)
+            if figure.kind == "squares":
+                continue
             if figure.kind in _COUNTS:
                 self._add_counts(figure, claim)
                 continue
@@ -278,7 +284,13 @@ class _Figures:
         claim = Claim([group, Basis(measure.kind("sum"), behind, total, measure.hashes)], passes)
         if figure.kind != "sum":
             return claim
+        claim.sum_of = figure.column, claim.bases[-1]
         is_telling = self._has_telling_values(measure, behind)
+        if measure.is_category:
+            # The sum and variance of codes follow from the count of each code, so those counts have to pass.
+            levels = split_by_value(measure, behind)
+            is_telling |= levels.flag_rare(self._least)
+            claim.bases.insert(1, Basis(GROUPS, levels.cells, all_rows, parent=levels.parent))
         if measure.is_unusual is not None:
             unusual, of_all = (cells.where(measure.is_unusual[cells.rows]) for cells in (behind, total))
             is_telling |= (unusual.sizes > 0) & (unusual.persons < self._least)
@@ -287,13 +299,34 @@ class _Figures:
         claim.exact &= ~is_telling
         return claim
 
+    def _claim_squares(self, measure: Measure, passes: Array) -> Claim:
+        """Return the checks that squares need in addition to those of their sum."""
+        behind, total = (groups.behind(measure.column.name) for groups in (self._groups, self._totals))
+        claim = Claim([], passes & ~flag_countable(measure, behind, self._least))
+        if len(measure.frequencies) <= SOLVABLE_VALUES and not measure.is_category:
+            levels = split_by_value(measure, behind)
+            claim.bases.append(
+                Basis(measure.kind("levels"), levels.cells, total, measure.hashes, levels.parent)
+            )
+        return claim
+
+    def _refuse_solving_groups(self, checker: Checker) -> None:
+        for measure in filter(None, map(self._table.measures.get, self._plan.columns)):
+            if self.claims and self._is_selected_by(measure) and measure.is_category:
+                is_solving = checker.flag_solving_groups(measure, self._groups.cells)
+                for claim in self.claims.values():
+                    claim.refuse(is_solving, "earlier")
+
+    def _is_selected_by(self, measure: Measure) -> bool:
+        expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
+        return any(quoted(measure.column.name) in sql for sql in expressions)
+
     def _has_telling_values(self, measure: Measure, behind: Cells) -> Array:
         if measure.has_two_values:
             return np.ones(behind.end, bool)
         is_telling = is_dominated(behind, measure.values[behind.rows], zeros=self._table.terms.zeros)
-        expressions = (self._plan.where, *(group.sql for group in self._plan.groups))
-        if any(quoted(measure.column.name) in sql for sql in expressions):
-            is_telling |= self._counts_a_rare_value(measure, behind)
+        if measure.column.key or self._is_selected_by(measure):
+            is_telling |= flag_countable(measure, behind, self._least)
         return is_telling
 
     def _add_counts(self, figure: Figure, claim: Claim) -> None:
@@ -314,17 +347,8 @@ class _Figures:
             is_spread = leaves & ~is_dominated(behind, squares, zeros=self._table.terms.zeros)
             self._set(of_squares, leaves, Withheld("values"))
             texts = measure.squares_texts(behind, squares)
-            for cell in _numbers(is_spread):
+            for cell in _numbers(is_spread & self.claims[of_squares].exact):
                 self._cells[of_squares][cell] = Sum(texts[cell], str(behind.sizes[cell]))
-
-    def _counts_a_rare_value(self, measure: Measure, behind: Cells) -> Array:
-        """For each group, whether its sum tells how often a rare value occurs, as that of the ages 40 and 99 would."""
-        codes, distinct = pd.factorize(measure.values[behind.rows])
-        slots, pairs = pd.factorize(behind.cell.astype(np.int64) * len(distinct) + codes)
-        persons = Cells.ordered(behind.rows, slots, behind.person, len(pairs)).persons
-        groups = pairs // len(distinct)
-        has_rare = np.bincount(groups[persons < self._least], minlength=behind.end) > 0
-        return has_rare & (np.bincount(groups, minlength=behind.end) <= _SOLVABLE_VALUES)
 
 
 def _numbers(is_chosen: Array) -> list[int]:

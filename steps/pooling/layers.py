@@ -134,7 +134,7 @@ class Cells:
         return self.identified.sizes
 
 
-class Layer(msgspec.Struct, frozen=True, dict=True):
+class Layer(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """A figure as the memory keeps it. Cell 0 holds all rows that are not behind the figure.
 
     Attributes:
@@ -145,6 +145,8 @@ class Layer(msgspec.Struct, frozen=True, dict=True):
         sampled: empty, unless Comity 0.4 has written the layer.
         shown: for each cell, whether its exact figure leaves.
         ranges: the cells that leave as ranges.
+        summed: for each cell of a measure, whether its sum was released, as opposed to only its count or bins.
+            Empty in layers written before 0.6.0, where any exact cell may have been a sum.
     """
 
     families: tuple[str, ...]
@@ -155,6 +157,7 @@ class Layer(msgspec.Struct, frozen=True, dict=True):
     sampled: bytes
     shown: bytes
     ranges: dict[int, Range]
+    summed: bytes = b""
 
     @property
     def end(self) -> int:
@@ -167,6 +170,10 @@ class Layer(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def sizes(self) -> Array:
         return np.frombuffer(self.totals, "<i8")[: self.end]
+
+    @cached_property
+    def has_sum(self) -> Array:
+        return np.frombuffer(self.summed or self.shown, bool)
 
     @cached_property
     def counts(self) -> Array:

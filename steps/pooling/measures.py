@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import decimal
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from functools import cached_property
 from typing import Any, Final, Literal
 
-from comity.protocol.pooling.terms import Column
+from comity.protocol.pooling.terms import LEAST_GROUP, Column
 from comity.steps.pooling.layers import Array, Cells, Kind, np
+from comity.steps.tables.pandas_types import pa, pc
 
 DOMINANT_PERCENT: Final = 90
 """The two largest persons of a group hold at most so much of a sum."""
 SUM_DIGITS: Final = 25
 """Digits of a sum of floats. Pooled variances need the differences of large means."""
 SQUARES_DIGITS: Final = 15
+CODES_MAX: Final = 12
+"""A numeric column with at most this many values may be the codes of a category."""
+SOLVABLE_VALUES: Final = 3
+"""A count, a sum and a sum of squares determine how often each of this many known values occurs."""
 _LIMB_BITS: Final = 31
 _LIMBS: Final = 4
 
@@ -31,9 +36,15 @@ class Measure:
     """
 
     def __init__(
-        self, column: Column, cells: Any, names: tuple[str, ...], hashed: Callable[[], bytes]
+        self,
+        column: Column,
+        cells: Any,
+        names: tuple[str, ...],
+        hashed: Callable[[], bytes],
+        keys: Sequence[Any],
     ) -> None:
-        self.column, self.names, self._hashed = column, names, hashed
+        self.column, self.names, self._hashed, self._cells = column, names, hashed, cells
+        self._keys = keys
         self._places = column.places if column.type == "decimal" else 0
         filled = cells.fill_null(0)
         self.values: Array
@@ -48,8 +59,31 @@ class Measure:
         others = known[known != middle]
         self.has_two_values = len(others) > 0 and bool((others == others[0]).all())
 
-    def kind(self, span: Literal["sum", "unusual"]) -> Kind:
+    def kind(self, span: Literal["sum", "unusual", "levels"]) -> Kind:
         return Kind(tuple(f"{span} of {name}" for name in self.names), "values")
+
+    @cached_property
+    def frequencies(self) -> Array:
+        """The number of rows with each value, in ascending order."""
+        return _count_frequencies(self._cells)
+
+    @cached_property
+    def is_category(self) -> bool:
+        """Whether the values are codes that queries can also count, so that a sum could undo a suppressed count."""
+        column = self.column
+        if column.values or (
+            column.cutoffs and len(self.frequencies) <= SOLVABLE_VALUES + len(column.cutoffs)
+        ):
+            return True
+        return _has_few_codes(self.frequencies) and (column.key or any(map(self._is_recoding_of, self._keys)))
+
+    def _is_recoding_of(self, key: Any) -> bool:
+        """Return whether a key with few values determines this measure, as a study arm determines a dose."""
+        pairs = pa.table({"key": key, "value": self._cells}).drop_null()
+        frequencies = _count_frequencies(pairs["key"])
+        if not (len(frequencies) > 1 and _has_few_codes(frequencies)):
+            return False
+        return len(pairs.group_by(["key", "value"]).aggregate([])) == len(frequencies)
 
     @cached_property
     def hashes(self) -> bytes:
@@ -94,6 +128,16 @@ class Measure:
         return [
             _rounded(total / 100**self._places, SQUARES_DIGITS) for total in _float_totals(cells, squares)
         ]
+
+
+def _count_frequencies(cells: Any) -> Array:
+    return np.sort(pc.value_counts(cells.drop_null()).field("counts").to_numpy())
+
+
+def _has_few_codes(frequencies: Array) -> bool:
+    # The ages of ten patients are few values too, but they rarely repeat.
+    is_repeating = frequencies.sum() >= 2 * len(frequencies)
+    return bool(is_repeating and frequencies[:-CODES_MAX].sum() < LEAST_GROUP)
 
 
 def is_dominated(cells: Cells, amounts: Array, *, zeros: bool) -> Array:

@@ -37,6 +37,8 @@ _CACHED_BYTES: Final = 128 * 1_048_576
 """Stored arrays that stay in RAM. They are read in turn, so the first ones stay."""
 _FORMAT: Final = 2
 """Format 1 has the same tables. Its program, Comity 0.4, cannot compare the layers of this one."""
+_DURABLE: Final = "PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON"
+"""On macOS, only `fullfsync` flushes the drive's cache. An entry lost in a power cut would allow a subtraction."""
 _LAST_VERSION: Final = b"last version"
 _Forms: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
 """The type and the shape of each array of a cached span."""
@@ -57,6 +59,7 @@ class Entry(msgspec.Struct, frozen=True):
     """The layers of a draft and the arrays that they name. `latest` is the last layer that the draft has seen.
 
     `has_passed` the rule against subtraction: a draft of Comity 0.4 has not.
+    `related` lists the families of all measures that are linearly related to one of the draft's sums.
     """
 
     memory: bytes
@@ -68,6 +71,7 @@ class Entry(msgspec.Struct, frozen=True):
     layers: list[Layer]
     arrays: dict[bytes, bytes]
     has_passed: bool = False
+    related: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +112,7 @@ class Memory:
             stale.unlink(missing_ok=True)
         path.touch(0o600, exist_ok=False)
         with contextlib.closing(sqlite3.connect(path)) as database:
-            database.executescript(f"PRAGMA synchronous = EXTRA; {_SCHEMA}")
+            database.executescript(f"{_DURABLE}; {_SCHEMA}")
 
     @classmethod
     def open(cls, path: Path, key: bytes, clock: Callable[[], float] = time.time) -> Memory | None:
@@ -118,9 +122,7 @@ class Memory:
                 f"{path.absolute().as_uri()}?mode=rw", uri=True, check_same_thread=False
             )
             cleanup.callback(database.close)
-            database.executescript(
-                "PRAGMA synchronous = EXTRA; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON"
-            )
+            database.executescript(f"{_DURABLE}; PRAGMA temp_store = MEMORY; PRAGMA secure_delete = ON")
             memory = cls(database, key, clock)
             if memory._is_sound() and memory._accepts_key():
                 database.execute(f"PRAGMA user_version = {_FORMAT}")
@@ -284,11 +286,17 @@ class Memory:
         """Whether the entry's ledger still exists, the memory has room, and the entry passes beside newer layers."""
         if not entry.has_passed:
             return False
+        # A draft from 0.5.0 was not checked for related measures or category codes.
+        if any(layer.unit == "values" and not layer.summed for layer in entry.layers):
+            return False
         if not self.has_ledger(entry.memory, entry.ledger):
             return False
         if self.is_full:
             return False
         newer = [] if entry.let_go else self.layers(entry.ledger, entry.latest)
+        # Testing related sums requires the table, so the answer has to be drafted again.
+        if any(old.has_sum.any() for old in filter(Kind(entry.related, "values").includes, newer)):
+            return False
         ranges = {old.marks[cell]: bounds[:2] for old in newer for cell, bounds in old.ranges.items()}
         for layer in entry.layers:
             if any(ranges.get(layer.marks[cell], own[:2]) != own[:2] for cell, own in layer.ranges.items()):

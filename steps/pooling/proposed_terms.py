@@ -41,6 +41,8 @@ _PERSON: Final = re.compile(
 )
 _IDENTIFIER: Final = re.compile(f"(.* )?{_ID}|id .*|(case|visit|record|study|encounter)id")
 _MAY_BE_PERSON: Final = re.compile(f"((case|record|fall) ?)?{_ID}")
+_BARE_NUMBER: Final = re.compile("key|nr|no|nbr|num|number|nummer")
+"""These names are also common for codes and counts, so the column's values decide whether it is an identifier."""
 _AGE_OR_TIME: Final = re.compile(
     "(.* )?((rid)?age(yrs?|years?|dx)?|(lebens|aufnahme|diagnose|erkrankungs)?alter)( .*)?"
     r"|(?!.*\b(per|pro|im|last|past) )(.* )?((birth)?year|yr|month|date|\w*(jahr|jahrgang|monat|datum))( (of|at) .*)?"
@@ -156,7 +158,9 @@ def _unfit_name(name: str, cells: Any, person: str | None) -> str:
     # Without the person's column, one person's rows would look like persons who share a value.
     names_person = person is None and (_PERSON.fullmatch(words) or _MAY_BE_PERSON.fullmatch(words))
     reasons = {
-        "an identifier": names_person and _count_distinct(cells) > _TWO_VALUES,
+        "an identifier": names_person
+        and not _BARE_NUMBER.fullmatch(words)
+        and _count_distinct(cells) > _TWO_VALUES,
         "a row number": _ROW_NUMBER.fullmatch(words) and not name.isdecimal(),
         "free text": _FREE_TEXT.fullmatch(words),
     }
@@ -247,8 +251,12 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
     if is_common:
         codes = f"[{', '.join(map(str, values))}]"
         proposed.keys[name] = entry(f"{places}, values = {codes}") if places else codes
-    else:
-        proposed.unlisted.append(name)
+        return
+    proposed.unlisted.append(name)
+    # A Table 1 would average unlisted codes instead of counting them. In a tiny sample, any number has few values.
+    is_category = pc.mean(shared["person_count_distinct"]).as_py() >= LEAST_GROUP
+    if is_category and not _AGE_OR_TIME.fullmatch(_name_as_words(name)):
+        proposed.measures.pop(name, None)
 
 
 def _roles(name: str, column_type: str, distinct: int, *, is_whole: bool) -> tuple[bool, bool]:

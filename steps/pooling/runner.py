@@ -56,7 +56,8 @@ from comity.steps.pooling.fitting import read_offered
 from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
 from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.site_table import Cut, SiteTable, digest_of, thin_key_notes
+from comity.steps.pooling.offer_notes import describe_risks
+from comity.steps.pooling.site_table import Cut, SiteTable, digest_of
 from comity.steps.pooling.spans import FIGURES_MAX
 from comity.steps.pooling.zoned_days import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
@@ -152,7 +153,11 @@ class SiteRunner(Runner):
             misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
             message=binary
             and f"No sum or mean of {binary} leaves: with only two values, that would be a count",
-            assumptions=[*table.assumptions, *notes, *thin_key_notes(table, job.least_group)],
+            assumptions=[
+                *table.assumptions,
+                *notes,
+                *describe_risks(table, job.least_group, data.form.lacks),
+            ],
             waiting_rows=table.waiting_rows,
             figures_held=self._figures_held(data, table, job.least_group),
             figures_max=FIGURES_MAX,

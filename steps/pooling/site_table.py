@@ -1,7 +1,6 @@
 """Prepares a site's table once for many questions, and runs each question's filter and groups on it in DuckDB.
 
-The table is fitted to the terms and ordered by person, and its rows are numbered. Keys that leave a few persons over
-get a note.
+The table is fitted to the terms and ordered by person, and its rows are numbered.
 """
 
 from __future__ import annotations
@@ -9,21 +8,22 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import hmac
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 import duckdb
 import msgspec
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import GROUPS_MAX, Group, Plan, QuestionError
+from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
 from comity.protocol.pooling.terms import Terms
 from comity.steps.pooling.fitting import FittedColumns, fit, site_name
 from comity.steps.pooling.layers import Array, Cells, mixed, np
 from comity.steps.pooling.measures import Measure
 from comity.steps.pooling.memory import Memory, NumberedVersion, Numbering
 from comity.steps.pooling.offered_files import assumed_encoding
+from comity.steps.pooling.relations import NumericColumn, RelationFinder
 from comity.steps.pooling.row_numbers import value_hashes
 from comity.steps.pooling.zoned_days import other_days, zone_used
 from comity.steps.tables.arrow import Table, without_views
@@ -111,16 +111,37 @@ class SiteTable:
         self.measures: dict[str, Measure] = {}
         self._cells: dict[str, Any] = {}
         self._encoded: dict[str, Any] = {}
-        for column in (column for column in terms.columns if column.name in fitted.sources):
+        offered = [column for column in terms.columns if column.name in fitted.sources]
+        for column in offered:
             cells = self._cells[column.name] = fitted.table.column(column.name).take(order).combine_chunks()
             self.filled[column.name] = cells.is_valid().to_numpy(zero_copy_only=False)
+        keys = [self._cells[column.name] for column in offered if column.key]
+        for column in offered:
+            cells = self._cells[column.name]
             if column.measure and memory and self.numbering:
                 place = self.numbering.places.get(fitted.sources[column.name])
                 names = (f"column {place}", f"measure {column.name.casefold()}")
                 hashed = partial(_hashes_by_number, cells, self.numbers, memory.key)
-                self.measures[column.name] = Measure(column, cells, names, hashed)
+                self.measures[column.name] = Measure(column, cells, names, hashed, keys)
         self._database = duckdb.connect(config=_SETTINGS)
         self._database.execute("SET enable_external_access = false; SET lock_configuration = true")
+
+    @cached_property
+    def relations(self) -> RelationFinder:
+        """The linear relations between the table's measures and numeric keys."""
+        numeric: dict[str, NumericColumn] = {}
+        for name, cells in self._cells.items():
+            if name in self.measures:
+                numeric[name] = NumericColumn(self.measures[name].values, self.filled[name])
+            elif pa.types.is_decimal(cells.type) or cells.type in (pa.int64(), pa.float64(), pa.bool_()):
+                values = cells.cast(pa.float64(), safe=False).fill_null(0).to_numpy()
+                numeric[name] = NumericColumn(values, self.filled[name])
+        return RelationFinder(numeric, np.argsort(self.mixed_numbers))
+
+    def list_sum_families(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return the families under which the memory stores the sums of these columns."""
+        measures = (self.measures[name] for name in sorted(names) if name in self.measures)
+        return tuple(family for measure in measures for family in measure.kind("sum").families)
 
     def _identified(
         self,
@@ -232,24 +253,6 @@ class SiteTable:
             # DuckDB's message may quote a value.
             raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
         return results.column(0).combine_chunks(), places
-
-
-def thin_key_notes(table: SiteTable, least: int) -> list[str]:
-    """A sentence about the keys with few values that leave a few persons over. Only the site can mend that."""
-    names: list[str] = []
-    for column in (column for column in table.terms.columns if column.values if column.name in table.filled):
-        groups, _ = table.grouped(
-            Plan(table.terms.name, (), "", (Group(quoted(column.name), column.type),), ())
-        )
-        small = groups.where(groups.spread(groups.persons < least))
-        if len(small.rows) and np.count_nonzero(np.unique(small.person)) < least:
-            names.append(column.name)
-    sentence = (
-        f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(names)}. A table by such a key"
-        " then also loses its next smallest group. If that is a gap or a typo, mend it before the first question."
-        " Askers can learn which other keys these persons have: to keep a rare diagnosis to yourself, add --without."
-    )
-    return [sentence] if names else []
 
 
 def digest_of(table: Table) -> str:

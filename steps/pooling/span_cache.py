@@ -67,11 +67,12 @@ class _Watch:
 
 
 class _State(NamedTuple):
-    """The span of the first `layers` layers of its kind."""
+    """The span of the first `layers` layers of its kind. `has_failed` if those layers fail the test together."""
 
     span: Span
     watch: _Watch
     layers: int
+    has_failed: bool = False
 
 
 class DraftedSpan(NamedTuple):
@@ -90,16 +91,28 @@ def span_name(ledger: int, person: int | None, least: int, kind: Kind) -> bytes:
 
 
 class Spans:
-    """The span of one kind of figure. `amounts` stands in for those of a layer of Comity 0.4 that names none."""
+    """The span of one kind of figure. `amounts` stands in for those of a layer of Comity 0.4 that names none.
+
+    `history` replaces the store's layers of this kind. The span is cached, so that list may only grow at its end.
+    """
 
     def __init__(
-        self, store: Store, context: Context, kind: Kind, amounts: bytes, *, is_fresh: bool = False
+        self,
+        store: Store,
+        context: Context,
+        kind: Kind,
+        amounts: bytes,
+        *,
+        is_fresh: bool = False,
+        history: list[Layer] | None = None,
     ) -> None:
         self._store, self._context, self._kind, self._amounts = store, context, kind, amounts
         self._salt = np.frombuffer(hmac.digest(store.key, b"spans", "sha256"), "<i8")
         self._is_fresh, self._wanted = is_fresh, WATCHED_GROUPS * context.least
         self._secrets: dict[bytes, tuple[Array, Array, Array]] = {}
-        self._layers = [] if is_fresh else list(filter(kind.includes, store.layers(context.ledger)))
+        self._layers = (
+            [] if is_fresh else history or list(filter(kind.includes, store.layers(context.ledger)))
+        )
         self._name = span_name(context.ledger, context.person, context.least, kind)
 
     @property
@@ -161,7 +174,7 @@ class Spans:
 
     def _grown(self, state: _State) -> _State:
         span, watched = state.span, self._watched(state.watch)[self._context.owners]
-        known = self._figures_in(self._layers[: state.layers])
+        known, has_failed = self._figures_in(self._layers[: state.layers]), state.has_failed
         for layer in self._layers[state.layers :]:
             cells, vectors = self._vectors(layer, watched, span.left, known)
             known.update(self._figures_of(layer, layer.exact))
@@ -170,9 +183,9 @@ class Spans:
             growth = self._growth(span, [vectors])
             if _needs_sample(state.watch, growth):
                 return self._grown(_State(EMPTY, self._sample(state.watch, []), 0))
-            growth.add(np.arange(len(cells)), has_left=True)
+            has_failed |= bool(growth.add(np.arange(len(cells)), has_left=True).any())
             span = growth.span()
-        return _State(span, state.watch, len(self._layers))
+        return _State(span, state.watch, len(self._layers), has_failed or len(state.watch.aside) > 0)
 
     def _settled(self, state: _State) -> _State:
         """Set persons aside until the test passes: for a memory of Comity 0.4, an officer's leave, or a larger k."""
@@ -289,7 +302,8 @@ class Spans:
         if zlib.crc32(self._context.owners[:rows]) != owners_crc:
             return None
         watch = _Watch(float(arrays["share"][0]), arrays["added"], arrays["aside"])
-        return _State(Span(*(arrays[name] for name in Span._fields)), watch, layers)
+        has_failed = bool(np.any(arrays.get("failed", False)))
+        return _State(Span(*(arrays[name] for name in Span._fields)), watch, layers, has_failed)
 
     def _kept(self, state: _State) -> _State:
         if not self._is_fresh:
@@ -300,6 +314,7 @@ class Spans:
                 "share": np.array([watch.share]),
                 "added": watch.added,
                 "aside": watch.aside,
+                "failed": np.array([state.has_failed]),
             }
             self._store.cache_span(self._name, state.span._asdict() | arrays)
         return state

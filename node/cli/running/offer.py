@@ -198,7 +198,9 @@ def _local_zone() -> str:
     import zoneinfo
 
     setting = os.environ.get("TZ", "/etc/localtime").removeprefix(":")
-    name = (str(Path(setting).resolve()) if setting.startswith("/") else setting).rpartition("zoneinfo/")[2]
+    location = str(Path(setting).resolve()) if setting.startswith("/") else setting
+    # macOS may link into `zoneinfo.default`, and some Linux systems into `zoneinfo/posix`.
+    name = re.sub(r".*zoneinfo[^/]*/(posix/|right/)?", "", location)
     try:
         return "UTC" if name == "Etc/UTC" else zoneinfo.ZoneInfo(name).key
     except (KeyError, ValueError, OSError):

@@ -87,6 +87,16 @@ def test_a_rare_code_is_not_listed_and_the_inviter_is_told(tmp_path: Path) -> No
     assert "77" not in notes + (tmp_path / "policy.toml").read_text(encoding="utf-8")
 
 
+def test_unlisted_codes_are_counted_instead_of_averaged(tmp_path: Path) -> None:
+    assert roles(tmp_path, "ecg", [1 if row < 3 else row % 2 * 2 for row in ROWS]) == "key"
+    assert roles(tmp_path, "days", [row * row if row < 10 else None for row in ROWS]) == "key measure"
+
+
+def test_person_none_keeps_shared_codes_named_num(tmp_path: Path) -> None:
+    assert proposed(tmp_path, {"num": [row % 5 for row in ROWS]}, "none")[0].names == ["sex", "num"]
+    assert proposed(tmp_path, {"num": [row // 2 for row in ROWS]}, "none")[0].names == ["sex"]
+
+
 def test_a_few_shared_numbers_are_not_taken_for_the_person(tmp_path: Path) -> None:
     lesions = {"lesion_number": [row % 5 for row in ROWS]}
     assert proposed(tmp_path, lesions)[0].person is None

@@ -55,7 +55,7 @@ def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
     assert site.ask(ROWS) == ["104"]
     assert [site.ask(ROWS, f"n < {end}")[0] for end in range(99, 105)] == ["99", *["100 to 103"] * 4, "104"]
     assert site.ask(PERSONS, "n < 103") == ["100 to 103"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["52", "50 to 55"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
     assert site.ask("sum(x)", "n < 103") == site.ask("median(x)", "n < 103") == ["remainder"]
     assert site.ask(ROWS, "n < 103", let_go=True) == ["103"]
     assert site.ask(ROWS, "n < 4", let_go=True) == []
@@ -63,8 +63,19 @@ def test_each_conflicting_count_gets_the_same_range(site: Site) -> None:
 
 def test_totals_of_different_groupings_are_compared(site: Site) -> None:
     assert site.ask(ROWS, by="ward") == ["35", "35", "34"]
-    assert site.ask(ROWS, "n < 103", "sex") == ["52", "50 to 55"]
-    assert site.ask(ROWS, "n < 103 AND sex = 'male'") == ["50 to 55"]
+    assert site.ask(ROWS, "n < 103", "sex") == ["52", "48 to 51"]
+    assert site.ask(ROWS, "n < 103 AND sex = 'male'") == ["48 to 51"]
+
+
+@pytest.mark.parametrize("figure", [ROWS, PERSONS])
+@pytest.mark.parametrize("rare", [1, 4])
+def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, rare: int) -> None:
+    site.offer(people(62, ward=[0] * 30 + [1] * 21 + [2] * (11 - rare) + [3] * rare), TERMS)
+    assert site.ask(figure, by="ward") == ["30", "21", "7 to 10"]
+
+
+def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
+    assert site.memory._value("PRAGMA fullfsync") == 1  # pyright: ignore[reportPrivateUsage]
 
 
 def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
@@ -117,7 +128,7 @@ def test_few_missing_values_show_for_a_measure_and_not_for_a_key(site: Site) -> 
         ([0] * 9, 2),
         ([1] * 4 + [0] * 20, 2),
         ([1, 2, 3, 4, None], 2),
-        ([*range(100, 120), 400], 1),
+        ([*(100 + n * n % 23 for n in range(20)), 400], 1),
     ],
 )
 def test_sums_and_squares_of_few_persons_stay(site: Site, values: list[Any], withheld: int) -> None:
@@ -284,4 +295,4 @@ def test_a_damaged_memory_is_lost(site: Site, tmp_path: Path) -> None:
 def test_the_sum_of_a_flag_does_not_undo_the_range_of_its_count(site: Site, last: int) -> None:
     site.offer(people(n=[*[1] * 8, last or 1, *[0] * 95]), TERMS)
     assert site.ask(ROWS, "n > 0") == ["9"]
-    assert site.ask("sum(n)", by="sex") == ["remainder" if last else "values", "values"]
+    assert site.ask("sum(n)", by="sex") == ["values", "values"]

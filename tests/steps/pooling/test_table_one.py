@@ -13,6 +13,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.figure_tables import cut_notes, figure_table
 from comity.protocol.pooling.figures import Answer, Bins, Count, Figure, Row, Sum, Withheld
 from comity.protocol.pooling.merging import pool_answers
+from comity.protocol.pooling.terms import Column
 from comity.steps.pooling.compiler import compile_question, site_sql
 from comity.steps.pooling.result_table import result_table, write_result
 from pooled_visits import VISITS, compiled
@@ -66,7 +67,7 @@ def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
             *("40 [at most 40, at least 41]", "2 of 2", "40 [at most 40, at least 41] (1 of 2)", "1 of 2"),
         ),
         ("age missing, n (%)", "4 (9.1%)", "2 of 2", "0 (0.0%)", "2 of 2"),
-        ("ward==icu, n (%)", "20 (45.5%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "0 of 2"),
+        ("ward: =icu, n (%)", "20 (45.5%)", "2 of 2", "0 to 4 (0.0 to 10.0%)", "2 of 2"),
         ("ward=east, n (%)", "24 (54.5%)", "2 of 2", "36 (90.0%)", "2 of 2"),
         ("ward missing, n (%)", "0 (0.0%)", "2 of 2", "0 (0.0%)", "2 of 2"),
     ]
@@ -79,7 +80,7 @@ def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path
     assert figures["ward", "east", None, "percent"] == (*[100 * 60 / 84] * 3, "2 of 2", True)
     assert figures["age", None, "male", "mean"] == (40, None, None, "1 of 2", False)
     assert figures["age", None, "male", "median"] == (None, 40, 40, "1 of 2", False)
-    assert figures["ward", "=icu", "male", "count"] == (None, 0, 4, "0 of 2", False)
+    assert figures["ward", "=icu", "male", "count"] == (None, 0, 4, "2 of 2", False)
     assert result_table(QUESTION, {"a": answer([{}] * 6)}).table.schema == result.table.schema
     write_result(result, tmp_path / "t.parquet")
     write_result(result, tmp_path / "t.csv")
@@ -88,6 +89,48 @@ def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path
         result.headings,
         *result.texts,
     ]
+
+
+def test_mean_and_sd_are_each_labeled_with_their_own_sites():
+    no_sd = answer((*PARTS[:2], {(): [40, Sum("1600", "40"), Withheld("values"), BINS]}, *PARTS[3:]))
+    label = "mean 2 of 2, SD 1 of 2"
+    assert result_table(QUESTION, {"a": answer(), "b": no_sd}).texts[2][1:3] == (
+        f"40.00 (2.00) ({label})",
+        label,
+    )
+    assert result_table(QUESTION, {"a": no_sd, "b": no_sd}).texts[2][1:3] == ("40.00 (withheld)", "2 of 2")
+
+
+def describe_level(column, reported, arms=("a", "b")):
+    """Return a Table 1 of 42 rows in which one site reports one level and one arm."""
+    terms = replace(VISITS, person=None, columns=(column, Column("arm", "text", key=True, values=arms)))
+    question = compile_question("DESCRIBE SELECT x FROM visits GROUP BY arm", [terms])
+    parts = ({(): [42]}, {("a",): [40]}, {(reported,): [39]}, {})
+    return result_table(question, {"a": answer(parts, question)})
+
+
+@pytest.mark.parametrize(
+    ("column_type", "listed", "reported", "expected"),
+    [
+        ("text", "10-20 5-9 <5 >20 unknown", "5-9", "x: <5|x=5-9|x=10-20|x: >20|x=unknown"),
+        ("text", "never former current", "former", "x=never|x=former|x=current"),
+        ("integer", "10 -1 2", "2", "x=-1|x=2|x=10"),
+        ("float", "0.5 2", "2.0", "x=0.5|x=2.0"),
+        ("date", "2023-01-01 2024-01-01 2024-07-01", "2024", "x=2023|x=2024"),
+    ],
+)
+def test_shows_every_listed_level_in_order(column_type, listed, reported, expected):
+    result = describe_level(Column("x", column_type, key=True, values=tuple(listed.split())), reported)
+    assert "|".join(row[0].removesuffix(", n (%)") for row in result.texts[1:-1]) == expected
+    assert {row[1] for row in result.texts[1:-1]} == {"39 (92.9%)", "0 to 3 (0.0 to 7.1%)"}
+    assert result.headings[1::2] == ("all", "a", "b")
+
+
+def test_omits_unreported_levels_if_the_table_would_be_too_large():
+    column = Column("x", "integer", key=True, values=tuple(map(str, range(2_000))))
+    result = describe_level(column, "7", ("a", *map(str, range(60))))
+    assert len(result.texts) == 3
+    assert "too many values" in " ".join(result.notes)
 
 
 def test_without_a_site_no_figure_looks_whole():

@@ -1,0 +1,56 @@
+"""Lists and orders the levels of a key for a Table 1, so that `<10` comes before `10-20` and `>20`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
+from typing import Final
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.pooling.answer_checks import GroupValues, group_values
+from comity.protocol.pooling.figures import Group, Plan, Row
+from comity.protocol.pooling.terms import Column
+
+_COMPARISONS: Final = {"<=": -1, "<": -2, "≤": -1, ">=": 1, ">": 2, "≥": 1}
+_NUMBER: Final = re.compile(r"(?:(<=|>=|[<>≤≥]) ?)?((?:(?<![^(\[<>=≤≥])-)?[0-9]+(?:\.[0-9]+)?)")
+"""An optional comparison and a number. A hyphen is a minus sign only at the start, or after a bracket or comparison."""
+
+
+def list_levels(column: Column | None, group: Group) -> list[GroupValues]:
+    """Return the values that the terms list for a key, spelled as in pooled rows."""
+    if column is None:
+        return []
+    plan, levels = Plan("", (), "", (group,), ()), list[GroupValues]()
+    is_by_year = (column.type, group.type) == ("date", "integer")
+    for value in column.values:
+        # No site can report a value that does not have the key's type.
+        with suppress(DecodeError):
+            levels.append(group_values(plan, Row((value[:4].lstrip("0") if is_by_year else value,), ())))
+    return levels
+
+
+def order_levels(levels: Iterable[GroupValues], listed: list[GroupValues], group: Group) -> list[GroupValues]:
+    """Sort distinct levels by value, with the missing level last. Text listed in a custom order keeps that order."""
+    is_custom = group.type == "text" and listed != sorted(listed)
+    positions = {level: position for position, level in enumerate(listed)} if is_custom else {}
+
+    def rank(level: GroupValues) -> tuple[int, list[tuple[str, Decimal, int]], str]:
+        text = level[0]
+        if text is None:
+            return len(listed) + 1, [], ""
+        is_number = group.type in ("integer", "decimal", "float") and text != "nan"
+        parts = [("", Decimal(text), 0)] if is_number else _split_numbers(text)
+        return positions.get(level, len(listed)), parts, text
+
+    return sorted(set(levels), key=rank)
+
+
+def _split_numbers(text: str) -> list[tuple[str, Decimal, int]]:
+    *parts, rest = _NUMBER.split(text.lstrip("(["))
+    numbers = [
+        (prefix, Decimal(number), _COMPARISONS.get(comparison, 0))
+        for prefix, comparison, number in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
+    ]
+    return [*numbers, (rest, Decimal("-inf"), 0)]

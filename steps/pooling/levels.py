@@ -1,0 +1,47 @@
+"""Splits groups by the values of a measure, to find sums and variances that would reveal how often a value occurs."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from comity.steps.pooling.layers import Array, Cells, np, ranks_in
+from comity.steps.pooling.measures import CODES_MAX, SOLVABLE_VALUES, Measure
+from comity.steps.tables.pandas_types import pd
+
+_PREVIEW_ROWS: Final = 64
+"""A group's first rows usually show that it has many values, which saves splitting the whole group."""
+
+
+class Levels(NamedTuple):
+    """One cell per group and value. `parent` maps each cell to its group, and groups are numbered below `end`."""
+
+    cells: Cells
+    parent: Array
+    end: int
+
+    def count_values(self) -> Array:
+        return np.bincount(self.parent[1:], minlength=self.end)
+
+    def flag_rare(self, least: int) -> Array:
+        """Flag the groups in which some value has fewer than `least` persons."""
+        return np.bincount(self.parent[1:][self.cells.persons[1:] < least], minlength=self.end) > 0
+
+
+def split_by_value(measure: Measure, groups: Cells) -> Levels:
+    codes, distinct = pd.factorize(measure.values[groups.rows], sort=True)
+    slots, pairs = pd.factorize(groups.cell.astype(np.int64) * len(distinct) + codes, sort=True)
+    cells = Cells.ordered(groups.rows, slots + 1, groups.person, len(pairs) + 1)
+    return Levels(cells, np.append(0, pairs // max(1, len(distinct))), groups.end)
+
+
+def flag_countable(measure: Measure, groups: Cells, least: int) -> Array:
+    """Flag the groups with so few values that their sum and variance could reveal the count of a rare value."""
+    lengths = np.minimum(groups.sizes, _PREVIEW_ROWS)
+    first = np.repeat(groups.bounds[:-1], lengths) + ranks_in(lengths)
+    preview = Cells(groups.rows[first], groups.cell[first], groups.person[first], groups.end)
+    may_have_few = split_by_value(measure, preview).count_values() <= CODES_MAX
+    levels = split_by_value(measure, groups.where(groups.spread(may_have_few)))
+    values, persons = levels.count_values(), levels.cells.persons
+    rare_persons = np.bincount(levels.parent, persons * (persons < least), groups.end)
+    is_solvable = (values <= SOLVABLE_VALUES) | ((values <= CODES_MAX) & (rare_persons < least))
+    return levels.flag_rare(least) & is_solvable

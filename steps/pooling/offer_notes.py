@@ -1,0 +1,46 @@
+"""Warns a site's operator about columns that will cost exact results or reveal rare values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from comity.protocol.pooling.figures import Group, Plan
+from comity.protocol.pooling.table_one import grouping_of
+from comity.protocol.pooling.terms import Column
+from comity.steps.pooling.layers import np
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.tables.duckdb_types import quoted
+
+
+def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> Iterator[str]:
+    """Yield warnings about the offered columns. `excluded` are the columns passed to `--without`."""
+    columns = [
+        column
+        for column in table.terms.columns
+        if column.name in table.filled and column.name not in excluded
+    ]
+    if keys := [column.name for column in columns if column.key and _has_small_group(table, column, least)]:
+        yield (
+            f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(keys)}. A query grouped by"
+            " such a key can also lose its next smallest group. Fix any gaps or typos before the first query."
+            " Askers can learn these persons' other keys, so use --without to keep a rare diagnosis private."
+        )
+    offered, reported = [column.name for column in columns], set[str]()
+    for name in (name for name in offered if name in table.measures and name not in reported):
+        if table.relations.find_relations(name, offered):
+            related = [other for other in offered if other in table.relations.find_related(name)]
+            reported.update(related)
+            yield (
+                f"These columns are linearly related: {', '.join(related)}. If their sums would differ by fewer than"
+                f" {least} persons, for example because of a dropout, the sum and mean requested last are withheld."
+                " To avoid that, offer only rows that have all of these values."
+            )
+
+
+def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
+    """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
+    measure, name = table.measures.get(column.name), quoted(column.name)
+    is_category = measure is not None and measure.is_category
+    fallback = Group(name, column.type) if is_category else Group(f"{name} IS NULL", "boolean")
+    groups, _ = table.grouped(Plan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
+    return bool(np.any((groups.sizes > 0) & (groups.persons < least)))

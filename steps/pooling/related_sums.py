@@ -1,0 +1,129 @@
+"""Applies the rule against subtraction to the sums of linearly related measures, as if they were one measure.
+
+A relation applies once every measure in it has a released sum. So `before` and `after` can both be released despite a
+dropout, and `change` is then withheld. Spec: docs/spec/pooling.md, "Related measures".
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from comity.steps.pooling.layers import Array, Kind, Layer, np, unpacked
+from comity.steps.pooling.memory import Memory
+from comity.steps.pooling.relations import collect_columns
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.span_cache import Context, Spans
+
+_ACCEPTED: Final = 2**62
+"""The precedence of sums that this answer has already accepted."""
+
+
+class RelatedSums:
+    """Tests the sums of one answer, one measure at a time. With `let_go`, earlier answers are ignored."""
+
+    def __init__(self, table: SiteTable, memory: Memory, context: Context, *, let_go: bool) -> None:
+        self._table, self._memory, self._context = table, memory, context
+        self._history = [] if let_go else [old for old in memory.layers(context.ledger) if old.has_sum.any()]
+        self._accepted: dict[str, list[Layer]] = {}
+
+    def list_released(self, *names: str) -> list[Layer]:
+        """Return the layers of earlier answers that have sums of these measures, in order of release."""
+        kind = Kind(self._table.list_sum_families(names), "values")
+        return list(filter(kind.includes, self._history))
+
+    def admit(self, name: str, layers: Sequence[Layer]) -> list[Array]:
+        """Return, for each layer of a measure's sums, which cells may be released."""
+        is_refused = [np.zeros(layer.end, bool) for layer in layers]
+        for refusals in self._run_tests(name, layers):
+            is_refused = list(map(np.logical_or, is_refused, refusals))
+        admitted = [
+            layer.exact & (~refused | self._flag_repeated(name, layer))
+            for layer, refused in zip(layers, is_refused, strict=True)
+        ]
+        self._accepted[name] = [
+            _strip_values(layer, cells) for layer, cells in zip(layers, admitted, strict=True) if cells.any()
+        ]
+        return admitted
+
+    def _run_tests(self, name: str, layers: Sequence[Layer]) -> Iterator[list[Array]]:
+        """Yield the cells that fail on all rows, on each relation's exceptions, and on corrected rows."""
+        table = self._table
+        # Counts by a key give its sum, so an asker can always use a key in a relation.
+        available = [column.name for column in table.terms.columns if column.key]
+        related = table.relations.find_related(name)
+        available += [other for other in related if self._accepted.get(other) or self.list_released(other)]
+        relations = table.relations.find_relations(name, available)
+        if not relations:
+            return
+        names, everything = sorted(collect_columns(relations)), [layer.exact for layer in layers]
+        yield self._test(names, layers, None) or everything
+        for rows in _drop_duplicates([table.numbers[relation.exceptions] for relation in relations]):
+            yield self._test(names, layers, rows) or everything
+        for rows in _drop_duplicates(list(self._find_corrections(names))):
+            # Sums that were tested together before a correction stay safe until a sum includes a corrected row.
+            affected = [self._flag_containing(layer, rows) for layer in layers]
+            yield self._test(names, layers, rows) or (affected if self.list_released(name) else everything)
+
+    def _test(self, names: Sequence[str], layers: Sequence[Layer], rows: Array | None) -> list[Array] | None:
+        """Return the cells that fail in the joint span, or None if that span fails even without them.
+
+        If `rows` is given, the span has only those row numbers.
+        """
+        history = [_strip_values(old, old.has_sum) for old in self.list_released(*names)]
+        accepted = [layer for name in names for layer in self._accepted.get(name, ())]
+        accepted = list({(layer.planes, layer.shown): layer for layer in accepted}.values())
+        tried = [*accepted, *(_strip_values(layer, layer.exact) for layer in layers)]
+        context, scope = self._context, "all rows"
+        if rows is not None:
+            context, scope = _restrict(context, [*history, *tried], rows), hashlib.sha256(rows).hexdigest()
+        kind = Kind((scope, *self._table.list_sum_families(names)), "rows")
+        spans = Spans(self._memory, context, kind, b"", is_fresh=not history, history=history)
+        precedence = [*(np.full(old.end, _ACCEPTED) for old in accepted), *(new.sizes for new in layers)]
+        verdicts = spans.verdicts(tried, precedence)
+        if spans.current().has_failed or any(cells.any() for cells in verdicts[: len(accepted)]):
+            return None
+        return [cells > 0 for cells in verdicts[len(accepted) :]]
+
+    def _find_corrections(self, names: Sequence[str]) -> Iterator[Array]:
+        """Yield, for each earlier version of each measure, the row numbers whose value has changed since."""
+        for name in names:
+            for amounts in sorted({old.amounts for old in self.list_released(name) if old.amounts}):
+                then = np.frombuffer(self._context.read(amounts), "<u4")
+                now = np.frombuffer(self._table.measures[name].hashes, "<u4")
+                then, now = then[: len(now)], now[: len(then)]
+                yield np.flatnonzero((then != now) & (then > 0) & (now > 0))
+
+    def _flag_containing(self, layer: Layer, rows: Array) -> Array:
+        labels = unpacked(self._context.read(layer.planes), layer.end, len(self._context.owners))
+        return np.bincount(labels[rows], minlength=layer.end) > 0
+
+    def _flag_repeated(self, name: str, layer: Layer) -> Array:
+        """Flag the cells whose sum is known to have been released already."""
+        same = (old for old in self.list_released(name) if old.summed and old.amounts == layer.amounts)
+        return np.isin(layer.marks, [mark for old in same for mark in old.marks[old.has_sum]])
+
+
+def _strip_values(layer: Layer, cells: Array) -> Layer:
+    """Return some cells of a layer, with one coordinate per row regardless of the measure."""
+    return msgspec.structs.replace(layer, amounts=b"", shown=cells.tobytes())
+
+
+def _drop_duplicates(row_sets: Sequence[Array]) -> list[Array]:
+    return list({rows.tobytes(): np.sort(rows).astype("<i8") for rows in row_sets if len(rows)}.values())
+
+
+def _restrict(context: Context, layers: Sequence[Layer], rows: Array) -> Context:
+    """Return a context in which these layers contain only the given row numbers."""
+    mask = np.packbits(np.bincount(rows, minlength=len(context.owners)) > 0)
+    depths = {layer.planes: (layer.end - 1).bit_length() for layer in layers}
+
+    def read(name: bytes) -> bytes:
+        planes = np.frombuffer(context.read(name), np.uint8).reshape(depths[name], -1)
+        return bytes((planes & mask[: planes.shape[1]]).tobytes())
+
+    return replace(context, read=read)

@@ -1,0 +1,232 @@
+"""Finds linear relations between a table's numeric columns, such as `change = after - before`.
+
+Sums of related columns cancel out, so together they can reveal the rows that only some of them include. The search is a
+stepwise regression of each column on the others. It tolerates rounding, missing values and some rows that deviate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from comity.protocol.pooling.terms import LEAST_GROUP
+from comity.steps.pooling.layers import Array, np
+
+RESIDUAL_MAX: Final = 0.05
+"""Columns are related if they predict one of them to within this fraction of its standard deviation."""
+SAMPLE_ROWS: Final = 500
+CANDIDATES_MAX: Final = 100
+"""Predictors tried per column. The limit keeps the search fast in a table with thousands of columns."""
+_FORCED_STEPS: Final = 3
+"""The first predictors are added unconditionally: `before` alone may explain nothing of `change`."""
+_F_TO_ENTER: Final = 4
+_REMOVAL_FACTOR: Final = 1.5
+"""A predictor is not part of the relation if the squared error grows by less than this factor without it."""
+_EXTREME: Final = 5
+"""Values this many interdecile ranges from the median would dominate the fit, so the fit ignores them."""
+_OUTLIER: Final = 6
+"""Rows with this many times the median residual are trimmed. That is four standard deviations of normal noise."""
+_TRIM_ROUNDS: Final = 5
+_EXCEPTION: Final = 10
+"""A row with this many times the standard error is an exception to the relation."""
+_ROUNDED_SHARE: Final = 0.1
+"""If more than this share of the rows deviates only slightly, the deviations are rounding rather than exceptions."""
+_SLIGHT: Final = 3 * RESIDUAL_MAX
+_COVERAGE: Final = 0.25
+"""The predictors must be present in this share of the sample. Among fewer rows, columns can fit by chance."""
+_PRECISION: Final = 1e-6
+"""Relative differences below this come from floating-point storage."""
+
+
+class NumericColumn(NamedTuple):
+    """The value of each row, or 0 where `is_filled` is false."""
+
+    values: Array
+    is_filled: Array
+
+    def read(self, rows: Array, missing: float) -> Array:
+        return np.where(self.is_filled[rows], self.values[rows], missing)
+
+
+class Relation(NamedTuple):
+    """Linearly related columns, and the positions of the rows for which the relation does not hold."""
+
+    columns: frozenset[str]
+    exceptions: Array
+
+
+def select_connected(name: str, relations: Sequence[Relation]) -> list[Relation]:
+    """Return the relations that involve a column, directly or through other columns."""
+    names = frozenset([name])
+    while True:
+        connected = [relation for relation in relations if relation.columns & names]
+        if collect_columns(connected) <= names:
+            return connected
+        names = collect_columns(connected)
+
+
+def collect_columns(relations: Iterable[Relation]) -> frozenset[str]:
+    return frozenset(name for relation in relations for name in relation.columns)
+
+
+class RelationFinder:
+    """Searches one version of a table. `shuffled` lists its rows in the order in which they are sampled."""
+
+    def __init__(self, columns: Mapping[str, NumericColumn], shuffled: Array) -> None:
+        self._columns, self._common_sample = columns, shuffled[:SAMPLE_ROWS].copy()
+        self._samples = {
+            name: shuffled[column.is_filled[shuffled]][:SAMPLE_ROWS].copy()
+            for name, column in columns.items()
+        }
+        self._all = list(self._search(list(columns)))
+        self._by_subset: dict[frozenset[str], list[Relation]] = {}
+
+    def find_related(self, name: str) -> frozenset[str]:
+        """Return the columns related to a column, including itself, or an empty set if there are none."""
+        return collect_columns(select_connected(name, self._all))
+
+    def find_relations(self, name: str, available: Iterable[str]) -> list[Relation]:
+        """Return the relations that connect a column to others, using only the available columns."""
+        related = self.find_related(name)
+        subset = related & {name, *available}
+        if subset not in self._by_subset:
+            found = [relation for relation in self._all if relation.columns <= subset]
+            if subset != related:
+                # Two relations that share an unavailable column imply a third relation without it.
+                found += self._search([other for other in self._columns if other in subset])
+            self._by_subset[subset] = found
+        return select_connected(name, self._by_subset[subset])
+
+    def _search(self, names: Sequence[str]) -> Iterator[Relation]:
+        names = [name for name in names if len(self._samples[name]) >= LEAST_GROUP]
+        for candidates in self._list_candidates(names) if names[1:] else ():
+            rows = self._samples[candidates[0]]
+            is_complete = all(self._columns[name].is_filled[rows].all() for name in candidates)
+            # A total may treat its missing parts as zero.
+            for missing in (np.nan,) if is_complete else (np.nan, 0.0):
+                sample, center, scale = _standardize(self._read(candidates, rows, missing))
+                fit = _Regression(sample)
+                if fit.run():
+                    used = [0, *fit.predictors]
+                    columns = [candidates[index] for index in used]
+                    values = (self._read(columns, slice(None), missing) - center[used]) / scale[used]
+                    values[~self._columns[columns[0]].is_filled] = np.nan
+                    yield Relation(frozenset(columns), np.flatnonzero(fit.flag_exceptions(values)))
+
+    def _list_candidates(self, names: Sequence[str]) -> Iterator[list[str]]:
+        """Yield each column followed by its candidate predictors: its neighbors, then the most correlated columns."""
+        sample = np.nan_to_num(_standardize(self._read(names, self._common_sample, np.nan))[0])
+        for index, name in enumerate(names):
+            scores = abs(sample[:, index] @ sample)
+            scores[abs(np.arange(len(names)) - index) <= CANDIDATES_MAX // 4] = np.inf
+            best = np.argsort(-scores, kind="stable")[: CANDIDATES_MAX + 1]
+            yield [name, *(names[other] for other in best if other != index)]
+
+    def _read(self, names: Sequence[str], rows: Array, missing: float) -> Array:
+        return np.array([self._columns[name].read(rows, missing) for name in names], float).T
+
+
+def _standardize(sample: Array) -> tuple[Array, Array, Array]:
+    """Return the z-scores of a sample, with NaN for extreme values, and each column's center and scale."""
+    last = np.maximum((~np.isnan(sample)).sum(0) - 1, 0)
+    deciles = np.array([last // 10, last // 2, last - last // 10])
+    low, median, high = np.take_along_axis(np.sort(sample, 0), deciles, 0)
+    is_used = abs(sample - median) <= np.where(high > low, _EXTREME * (high - low), np.inf)
+    counts = np.maximum(is_used.sum(0), 1)
+    center = median + np.where(is_used, sample - median, 0).sum(0) / counts
+    scale = np.sqrt((np.where(is_used, sample - center, 0) ** 2).sum(0) / counts)
+    scale[scale == 0] = 1
+    return np.where(is_used, (sample - center) / scale, np.nan), center, scale
+
+
+class _Regression:
+    """A stepwise regression of a sample's first column on its other columns."""
+
+    def __init__(self, sample: Array) -> None:
+        self._is_known, self._values = ~np.isnan(sample), np.nan_to_num(sample)
+        self._sample = sample
+        self.predictors: list[int] = []
+        self._keep_rows(self._is_known[:, 0])
+
+    def run(self) -> bool:
+        """Select the predictors, and return whether they determine the first column."""
+        for _ in range(_TRIM_ROUNDS):
+            while self._add_predictor():
+                pass
+            residuals = abs(self._solve(self.predictors)[1])
+            is_typical = residuals <= _OUTLIER * np.median(residuals) + _PRECISION
+            if is_typical.all() or not self._has_enough_rows(is_typical.sum(), len(self.predictors)):
+                break
+            # Trimming a mostly constant column would leave nothing to predict.
+            remaining = self._values[is_typical, 0]
+            if np.count_nonzero(remaining != np.median(remaining)) < LEAST_GROUP:
+                break
+            self._keep_rows(is_typical)
+        if self._estimate_variance(self.predictors) >= RESIDUAL_MAX**2 * self._values[:, 0].var():
+            return False
+        limit = _REMOVAL_FACTOR * self._estimate_variance(self.predictors)
+        for predictor in self.predictors[::-1]:
+            others = [other for other in self.predictors if other != predictor]
+            if self._estimate_variance(others) <= limit:
+                self.predictors = others
+        return self._holds_without_trimming()
+
+    def _holds_without_trimming(self) -> bool:
+        """Return whether the fit explains most rows that differ from the median. Two rare flags agree on the rest."""
+        values = self._sample[:, [0, *self.predictors]]
+        values = values[~np.isnan(values).any(1)]
+        informative = values[values[:, 0] != np.median(values[:, 0])]
+        is_close = self._compute_errors(informative) <= _SLIGHT * self._values[:, 0].std()
+        return bool(2 * is_close.sum() > len(is_close) and is_close.sum() > len(self.predictors) + 1)
+
+    def _compute_errors(self, values: Array) -> Array:
+        weights, _ = self._solve(self.predictors)
+        return abs(values[:, 0] - weights[0] - values[:, 1:] @ weights[1:])
+
+    def flag_exceptions(self, values: Array) -> Array:
+        """Flag the rows that the fit does not explain. `values` has the first column and then the predictors."""
+        errors = self._compute_errors(values)
+        # The fit is less precise far from the sample's center.
+        leverage = 1 + abs(values).max(1) / len(self._values) ** 0.5
+        deviates = errors > _EXCEPTION * self._estimate_variance(self.predictors) ** 0.5 * leverage
+        largest_term = abs(self._solve(self.predictors)[0][1:]).max(initial=1)
+        is_slight = deviates & (errors <= _SLIGHT * largest_term)
+        is_rounded = is_slight.sum() > max(LEAST_GROUP, _ROUNDED_SHARE * np.isfinite(errors).sum())
+        return deviates & ~is_slight if is_rounded else deviates
+
+    def _add_predictor(self) -> bool:
+        basis = np.linalg.qr(self._build_design(self.predictors))[0]
+        residuals = self._values - basis @ (basis.T @ self._values)
+        squares, rows = (residuals**2).sum(0), len(residuals)
+        is_open = squares > _PRECISION**2 * rows
+        is_usable = is_open & self._has_enough_rows(self._is_known.sum(0), len(self.predictors) + 1)
+        usable = np.flatnonzero(is_usable[1:]) + 1
+        if not (is_open[0] and len(usable)):
+            return False
+        gains = (residuals[:, 0] @ residuals)[usable] ** 2 / squares[usable]
+        freedom = rows - len(self.predictors) - 2
+        is_significant = gains.max() * freedom >= _F_TO_ENTER * (squares[0] - gains.max())
+        if len(self.predictors) >= _FORCED_STEPS and not is_significant:
+            return False
+        self.predictors.append(int(usable[gains.argmax()]))
+        self._keep_rows(self._is_known[:, self.predictors[-1]])
+        return True
+
+    def _has_enough_rows(self, rows: Array, predictors: int) -> Array:
+        return rows >= max(LEAST_GROUP, 2 * predictors + 1, _COVERAGE * len(self._sample))
+
+    def _keep_rows(self, is_kept: Array) -> None:
+        self._is_known, self._values = self._is_known[is_kept], self._values[is_kept]
+
+    def _build_design(self, predictors: list[int]) -> Array:
+        return np.column_stack([np.ones(len(self._values)), self._values[:, predictors]])
+
+    def _solve(self, predictors: list[int]) -> tuple[Array, Array]:
+        """Return the least-squares weights, starting with the intercept, and the residuals."""
+        design = self._build_design(predictors)
+        weights = np.linalg.lstsq(design, self._values[:, 0], rcond=None)[0]
+        return weights, self._values[:, 0] - design @ weights
+
+    def _estimate_variance(self, predictors: list[int]) -> float:
+        residuals = self._solve(predictors)[1]
+        return max(float(residuals @ residuals) / (len(residuals) - len(predictors) - 1), _PRECISION**2)
