@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator
 from comity.protocol.pooling.figures import Group, Plan
 from comity.protocol.pooling.table_one import grouping_of
 from comity.protocol.pooling.terms import Column
-from comity.steps.pooling.layers import np
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.tables.duckdb_types import quoted
 
@@ -43,4 +42,6 @@ def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
     is_category = measure is not None and measure.is_category
     fallback = Group(name, column.type) if is_category else Group(f"{name} IS NULL", "boolean")
     groups, _ = table.grouped(Plan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
-    return bool(np.any((groups.sizes > 0) & (groups.persons < least)))
+    rare_rows = int(groups.sizes[groups.persons < least].sum())
+    # A number that is rare in most rows is a quantity too, and queries will group it into bins.
+    return rare_rows > 0 and (column.type == "text" or 2 * rare_rows <= table.rows)

@@ -40,7 +40,7 @@ class RelatedSums:
         """Return, for each layer of a measure's sums, which cells may be released."""
         is_refused = [np.zeros(layer.end, bool) for layer in layers]
         for refusals in self._run_tests(name, layers):
-            is_refused = list(map(np.logical_or, is_refused, refusals))
+            is_refused = [old | new for old, new in zip(is_refused, refusals, strict=True)]
         admitted = [
             layer.exact & (~refused | self._flag_repeated(name, layer))
             for layer, refused in zip(layers, is_refused, strict=True)

@@ -90,11 +90,11 @@ class RelationFinder:
         related = self.find_related(name)
         subset = related & {name, *available}
         if subset not in self._by_subset:
-            found = [relation for relation in self._all if relation.columns <= subset]
+            relations = [relation for relation in self._all if relation.columns <= subset]
             if subset != related:
                 # Two relations that share an unavailable column imply a third relation without it.
-                found += self._search([other for other in self._columns if other in subset])
-            self._by_subset[subset] = found
+                relations += self._search([other for other in self._columns if other in subset])
+            self._by_subset[subset] = relations
         return select_connected(name, self._by_subset[subset])
 
     def _search(self, names: Sequence[str]) -> Iterator[Relation]:
@@ -119,7 +119,7 @@ class RelationFinder:
         for index, name in enumerate(names):
             scores = abs(sample[:, index] @ sample)
             scores[abs(np.arange(len(names)) - index) <= CANDIDATES_MAX // 4] = np.inf
-            best = np.argsort(-scores, kind="stable")[: CANDIDATES_MAX + 1]
+            best: list[int] = np.argsort(-scores, kind="stable")[: CANDIDATES_MAX + 1].tolist()
             yield [name, *(names[other] for other in best if other != index)]
 
     def _read(self, names: Sequence[str], rows: Array, missing: float) -> Array:

@@ -75,7 +75,7 @@ def test_range_does_not_depend_on_the_suppressed_count(site: Site, figure: str, 
 
 
 def test_memory_flushes_the_drive_cache_on_macos(site: Site) -> None:
-    assert site.memory._value("PRAGMA fullfsync") == 1  # pyright: ignore[reportPrivateUsage]
+    assert site.memory._value("PRAGMA fullfsync") == 1
 
 
 def test_a_known_total_does_not_undo_a_range(site: Site) -> None:
