@@ -99,6 +99,7 @@ FILES: Final = (
     File(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
     File(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
     File(r"shares\.json", "copied", "returns", "they wait for the confirmation", per_coalition=True),
+    File(r"partner-shares\.json", "copied", "returns", "partners then update it", per_coalition=True),
     File(r"shared-by-partners\.json", "copied", "returns", "definitions name assets whose share has ended"),
     File(r"shared/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
     File(r"pooling/[0-9a-f]{64}\.offer", "copied", "returns"),

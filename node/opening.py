@@ -35,7 +35,7 @@ from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.private_files import write_file
 from comity.node.home.restore_note import follow_restores, read_restores, renew_command
 from comity.node.home.secret_files import read_bearer_token, read_secret
-from comity.node.home.share_notes import read_shares
+from comity.node.home.share_notes import read_partner_shares, read_shares
 from comity.node.home.tokens import read_tokens
 from comity.node.intents.work import sealing_keys, vouchers
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
@@ -331,7 +331,8 @@ def _log_ended(house: HomeContents, error: CertificateEndedError) -> None:
 def _connect_clearance(core: CoalitionCore, home: Home) -> None:
     """Give a core its answers that need clearance. Without them it gives no key, file, word or rollback."""
     core.give_keys = partial(sealing_keys.for_peer, core, home)
-    core.shares = read_shares(home)
+    core.set_shares(read_shares(home).values())
+    core.partner_shares = read_partner_shares(home)
     core.give_word = partial(vouchers.for_carrier, core)
     core.may_roll_back_to = partial(may_roll_back_to, core)
 

@@ -310,6 +310,7 @@ class _Node:
         self._served.set()
         self.nursery.start_soon(self._follow_joins)
         self.nursery.start_soon(self.sharing.follow, self.first)
+        self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
 
     def _add(self, house: HomeContents, core: CoalitionCore) -> Service:
         """Put a core beside the others. Runs in the worker's thread."""

@@ -117,6 +117,8 @@ SEAL_BYTES: Final = 40
 """The seal of a version: 8 bytes name a secret of its writer, and 32 are a salt."""
 SHARED_SLOTS_MAX: Final = 1_024
 """Partitions in one page of a writer's shares: less than half a megabyte."""
+PARTITIONING_BYTES_MAX: Final = 1_048_576
+"""The encoded partitioning of one shared asset: room for 25,000 UUID keys, and a quarter of a frame."""
 FILE_RANGE_BYTES: Final = 2 * 1_048_576
 """Bytes of shared files in one answer. Each answer is cleared anew, and is in the memory of both nodes."""
 KEYS_MAX: Final = 1_024

@@ -318,9 +318,7 @@ def release_needs(
     if each_version:
         for record, names in copy_answers(holdings, governance, version, member, t):
             approved.update(names if record.body.claim == RELEASED_TO else ())
-    agreed = {record.member for record in heard if _is_of_organization(governance, record)}
-    transitions = _transitions(holdings, version.body.asset, state.purpose, t)
-    agreed |= {record.member for record in transitions if record.body.type == "release"}
+    agreed = find_consenting_owners(holdings, version, member, t)
     not_agreed = (owner for owner in state.owners if owner not in {*agreed, version.member, member})
     return ReleaseNeeds(
         withheld=terms.withheld,
@@ -329,6 +327,19 @@ def release_needs(
         needed=needed,
         each_version=each_version,
     )
+
+
+def find_consenting_owners(holdings: Holdings, version: VersionRecord, member: str, t: int) -> set[str]:
+    """Return the organizations that approve copies of a version's asset for a member at t, or have waived consent."""
+    asset, state = version.body.asset, version.header.governance
+    approving = {
+        record.member
+        for record in agreements(holdings, holdings.about(subject_of(asset)), t)
+        if _releases_to(record, member)
+        and record.header.key in holdings.epoch.organization_keys(record.member)
+    }
+    transitions = _transitions(holdings, asset, state.purpose if state is not None else "", t)
+    return approving | {record.member for record in transitions if record.body.type == "release"}
 
 
 def agreements(
@@ -391,10 +402,6 @@ def _is_not_taken_back(holdings: Holdings, record: AnyRecord, t: int) -> bool:
         or (isinstance(adverse.body, Suspension) and t < adverse.body.until)
         for adverse in holdings.adverse_about({record.id, *(link.id for link in above)})
     )
-
-
-def _is_of_organization(governance: Governance, record: AnyRecord) -> bool:
-    return record.header.key in governance.epoch.organization_keys(record.member)
 
 
 def _approver_classes(

@@ -45,8 +45,10 @@ from comity.dagster_bridge.dagster_facts.version_check import (
     FAILING,
     IN_CHILD,
     LOADING,
+    MAPPING,
     PASSING,
     REPORTING,
+    RESOLVING,
     SAYING,
     STORING,
 )
@@ -81,6 +83,10 @@ class ComputeGate(Protocol):
 
     def failed(self, context: StepExecutionContext, error: BaseException) -> None:
         """Called when a step has failed, with the error that Dagster shows."""
+        ...
+
+    def check_mappings(self, context: StepExecutionContext) -> None:
+        """Raise if the step's partition mappings could select the wrong partitions of an input."""
         ...
 
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
@@ -474,6 +480,25 @@ def place_step_gates(stores: Stores) -> None:
             wrapped = isinstance(exception, dg.RetryRequested)
             gate.failed(context, (exception.__cause__ if wrapped else None) or exception)
         fail(context, exception)
+
+
+def place_mapping_gate() -> None:
+    """Let a step's gate check the partition mappings before Dagster applies them."""
+
+    @_around(StepExecutionContext, MAPPING)
+    def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
+        if (gate := gate_of(context.op_def)) is not None:
+            gate.check_mappings(context)
+        map_inputs(context)
+
+
+def place_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
+    """Filter the assets of a code location when Dagster resolves its definitions."""
+    from dagster._core.definitions import definitions_class
+
+    @around(definitions_class, RESOLVING)
+    def resolve(resolve: Any, *, assets: Any = None, **others: Any) -> Any:
+        return resolve(assets=select(list(assets or ())), **others)
 
 
 def place_dbt_gate() -> None:

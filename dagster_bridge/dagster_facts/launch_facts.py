@@ -26,6 +26,7 @@ from comity.dagster_bridge.dagster_facts.instance import (
     outputs_of_plan,
 )
 from comity.dagster_bridge.dagster_facts.internals import partition_loading_context
+from comity.dagster_bridge.dagster_facts.partner_mappings import require_safe_mappings
 from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputForm, LaunchedStep, OutputForm
 from comity.protocol.errors import ConfigError
@@ -159,7 +160,12 @@ def _planned_step(
     where = f"step {name}"
     ordered = tuple(sorted(keys, key=lambda key: tuple(key.path)))
     outputs = tuple(outputs_made(where, graph, ordered, partitions, stores, unseen))
-    inputs = inputs_read(where, graph, instance, ordered, parents_read(graph, keys), partitions)
+    try:
+        inputs = inputs_read(where, graph, instance, ordered, parents_read(graph, keys), partitions)
+    except Exception:
+        # Explain Dagster's error. Otherwise the check is left to the step, because this graph may list outdated keys.
+        require_safe_mappings(graph, ordered, ())
+        raise
     together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in ordered)
     return PlannedStep(
         name, {name_of(graph, key): key for key in ordered}, outputs, inputs, together=together

@@ -22,6 +22,10 @@ from comity.dagster_bridge.dagster_facts.asset_facts import (
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.leaving_signs import signs_in_step
+from comity.dagster_bridge.dagster_facts.partner_mappings import (
+    has_unknown_partitioning,
+    require_safe_mappings,
+)
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.reversibility import Stores
 from comity.node.client import StepForm
@@ -63,6 +67,8 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
     Raises:
         ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
     """
+    # Dagster skips `Gate.check_mappings` for the inner ops of a graph.
+    check_step_mappings(context)
     public = dg.OpExecutionContext(context)
     keys = _output_keys(context)
     partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
@@ -102,6 +108,14 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
         origins=names_concerned(graph, keys, read)[1],
         run_assets=tuple(sorted(name_in(context, key) for key in selected)),
     )
+
+
+def check_step_mappings(context: StepExecutionContext) -> None:
+    """Apply `require_safe_mappings` to a running step."""
+    graph, keys = context.job_def.asset_layer.asset_graph, _output_keys(context)
+    if any(has_unknown_partitioning(graph, parent) for parent in parents_read(graph, keys)):
+        partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
+        require_safe_mappings(graph, keys, partitions)
 
 
 def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:

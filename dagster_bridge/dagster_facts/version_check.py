@@ -30,6 +30,10 @@ SAYING: Final = "_log_materialization_or_observation_events_for_asset"
 """The function that then says so in the event log, also of outputs that have no value."""
 FAILING: Final = "capture_step_exception"
 """How a step's context is told why the step has failed for good, after its last retry."""
+MAPPING: Final = "fetch_external_input_asset_version_info"
+"""The method in which Dagster first applies a step's partition mappings, before it loads any input."""
+RESOLVING: Final = "_create_repository_using_definitions_args"
+"""The function that receives all assets of a code location, after any `Definitions.merge`."""
 REPORTING: Final = "log_event"
 """How a function reports an event through its context, whichever context that is."""
 DBT_VERSION: Final = "_cli_version"
@@ -64,8 +68,10 @@ _NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "scoped_resources_builder": _READ,
         "get_output_context": 3,
         FAILING: 2,
+        MAPPING: 1,
         ATTACHED: _KEPT,
     },
+    "dagster._core.definitions.definitions_class": {RESOLVING: _READ},
     "dagster._core.execution.plan.inputs": {LOADING: 2},
     "dagster._core.execution.plan.execute_step": {PASSING: 2, STORING: 3, SAYING: 5},
     "dagster._core.executor.child_process_executor": {IN_CHILD: _READ},

@@ -41,7 +41,13 @@ from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
 from comity.dagster_bridge.dagster_facts.run_previews import resolve_preview
 from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
-from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, name_in, step_facts
+from comity.dagster_bridge.dagster_facts.step_facts import (
+    StepFacts,
+    assets_concerned,
+    check_step_mappings,
+    name_in,
+    step_facts,
+)
 from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
 from comity.dagster_bridge.gate.exports import ObservedStep, note_model, send_if_unseen, warn_of_own_writes
@@ -192,6 +198,14 @@ class Gate:
         elif in_test():
             say_ungoverned(context)
         return WatchedResults(context, step, self.names)
+
+    @as_failures()
+    def check_mappings(self, context: StepExecutionContext) -> None:
+        """Refuse an unsafe read of a partner's partitions before Dagster fails on it with an obscure error."""
+        try:
+            check_step_mappings(context)
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("facts_invalid", message=str(exc))]) from exc
 
     def reported(self, context: StepExecutionContext, event: object) -> object:
         """Inspect an event that a function reports through its context, as `WatchedResults.look` does a result."""

@@ -21,6 +21,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     ops_of,
     place_dbt_gate,
     place_gate,
+    place_mapping_gate,
     place_observation_gate,
     place_step_gates,
     remove_gate,
@@ -35,8 +36,14 @@ from comity.dagster_bridge.dagster_facts.version_check import check_dagster
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
+from comity.dagster_bridge.gate.partner_inputs import complete_partner_assets
 from comity.dagster_bridge.gate.project_stores import ProjectStores
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
+from comity.dagster_bridge.gate.trial_definitions import (
+    IO_MANAGER,
+    for_trial,
+    rebuild_definitions,
+    with_samples,
+)
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.local_node import OUTSIDE, LocalNode
@@ -107,7 +114,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     _check_options(socket, token, credential, requester, ticket)
     code, entry = _measure_code(code_root)
     place = _node_place(home, socket, code)
-    definitions = _for_local_node(definitions, place)
+    definitions = _add_partner_inputs(_for_local_node(definitions, place))
     credential, requester = who_asks(credential, requester, ticket, place)
     options = GateOptions(
         code=code,
@@ -144,6 +151,15 @@ def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
     from comity.dagster_bridge.gate.copy_sensor import with_copy_sensors
 
     return with_copy_sensors(definitions, gate)
+
+
+def _add_partner_inputs(definitions: dg.Definitions) -> dg.Definitions:
+    assets = None if in_test() else complete_partner_assets(definitions)
+    return (
+        definitions
+        if assets is None
+        else rebuild_definitions(definitions, assets, definitions.resources or {})
+    )
 
 
 def _for_local_node(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:
@@ -208,6 +224,7 @@ def _check_definitions(definitions: object) -> None:
 def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
     """Gate every op, and tell the launcher. Outside notebooks, an op gated with other options raises `ConfigError`."""
     place_step_gates(ProjectStores())
+    place_mapping_gate()
     place_dbt_gate()
     install_preview_hooks()
     for source in observed_sources(definitions):

@@ -16,6 +16,7 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import is_virtual
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
+from comity.dagster_bridge.dagster_facts.partitionings import describe_partitions
 from comity.dagster_bridge.dagster_facts.project_managers import copied_from, newest_value, place_of_output
 from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
@@ -144,7 +145,15 @@ class GovernedStep(Course):
             if self.withholds or self.answer.sealed:
                 self._require_no_reporting_types(context)
             self._begin_outputs(context)
+            self._describe_shared_outputs(context)
         self.client.work_begins(context.log.warning)
+
+    def _describe_shared_outputs(self, context: StepExecutionContext) -> None:
+        shared = {AssetName.of_id(asset).path: asset for asset in self.answer.shared}
+        for _, key in self.outputs_of(context):
+            if asset := shared.get(name_in(context, key)):
+                definition = context.job_def.asset_layer.get(key).partitions_def
+                self.partitionings[asset] = describe_partitions(definition, context.instance)
 
     def begin_again(self, context: StepExecutionContext) -> None:
         """Repeat the checks that depend on the permit, after a second decision has narrowed it."""

@@ -73,7 +73,8 @@ def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputConte
                 yield partition, files.parsed(step.read(shared, partition), partners=True)
             except FileMissingError as exc:
                 if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
-                    raise missing(f"{name} is not read: {exc}", name) from exc
+                    hint = f". To skip missing partitions, set {MISSING_ALLOWED} in the input's metadata"
+                    raise missing(f"{name} is not read: {exc}{hint if partition else ''}", name) from exc
                 context.log.warning(
                     "Comity: %s is not there yet, and is left out.", words_of(name, partition)
                 )

@@ -15,8 +15,8 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
 from comity.dagster_bridge.dagster_facts.gate_facts import GATE_PREFIX
-from comity.dagster_bridge.dagster_facts.internals import assets_defs_of
 from comity.dagster_bridge.gate.failures import as_failures
+from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.steps.course.errors import InputMissing
@@ -47,7 +47,7 @@ def for_trial(
     """
     resources = dict(definitions.resources or {})
     moved_keys = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
-    return _with_assets_and_resources(
+    return rebuild_definitions(
         definitions,
         list(_set_apart(definitions, outside, moved_keys)) if outside else definitions.assets,
         {
@@ -69,12 +69,10 @@ def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool
         return definitions
     lacking = "" if apart else f"write rules (comity policy template {project.rules} --dagster .), and "
     samples = Samples(project.samples, lacking)
-    return _with_assets_and_resources(
-        definitions, assets, {**(definitions.resources or {}), SAMPLES: samples}
-    )
+    return rebuild_definitions(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
 
 
-def _with_assets_and_resources(
+def rebuild_definitions(
     definitions: dg.Definitions, assets: Iterable[Any] | None, resources: Mapping[str, Any]
 ) -> dg.Definitions:
     return dg.Definitions(
@@ -184,29 +182,12 @@ def _with_stand_ins(definitions: dg.Definitions) -> list[Any] | None:
     partner_specs = [
         asset for asset in assets if isinstance(asset, dg.AssetSpec) and is_partners(asset.metadata)
     ]
-    undefined = sorted(set(_undefined_partner_inputs(definitions)))
+    undefined = sorted(set(find_undefined_inputs(definitions)))
     if not partner_specs and not undefined:
         return None
     replaced = set(map(id, partner_specs))
     specs = [*partner_specs, *(dg.AssetSpec(key, group_name="partners") for key in undefined)]
     return [*(asset for asset in assets if id(asset) not in replaced), *map(_stand_in, specs)]
-
-
-def _undefined_partner_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
-    """The inputs whose keys begin with a domain, and which nothing defines. Dagster would not load the project."""
-    assets_defs = list(assets_defs_of(definitions))
-    all_assets: list[Any] = [*(definitions.assets or ()), *assets_defs]
-    defined: set[dg.AssetKey] = set()
-    for asset in all_assets:
-        defined.update(asset.keys if hasattr(asset, "keys") else [asset.key])
-    for assets in assets_defs:
-        for name, key in assets.node_keys_by_input_name.items():
-            is_loaded = not assets.node_def.input_def_named(name).dagster_type.is_nothing
-            if not is_loaded or key in defined:
-                continue
-            begins_with_domain = len(key.path) > 1 and "." in key.path[0]
-            if begins_with_domain:
-                yield key
 
 
 def _stand_in(spec: dg.AssetSpec) -> dg.AssetSpec:

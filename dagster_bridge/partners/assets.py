@@ -17,7 +17,10 @@ import msgspec
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SHARED
 from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA
+from comity.dagster_bridge.dagster_facts.partitionings import build_partitions
+from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
 from comity.dagster_bridge.gate.failures import term_values
+from comity.dagster_bridge.gate.partner_inputs import UNAVAILABLE
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadForm
 from comity.protocol.errors import ConfigError
@@ -66,8 +69,11 @@ def partner_assets(
     """External assets for everything that partners share or publish, keyed `<member>/<path>`, partitions included.
 
     A shared asset (`comity share`) is listed from its first version on, and needs no option and no IO manager.
-    An asset is published if it is in the exchange with its records. The node says which assets have sound
-    lineage. Assets that Dagster cannot hold are left out, with a warning in the log, so that all others can be loaded.
+    An asset is published if it is in the exchange with its records. A shared asset has its writer's partitions
+    definition. If the writer reports none, the existing keys become static partitions.
+
+    An asset stays listed after a failed check, an invalidation, or a stopped share, with the reason in the metadata
+    `comity/unavailable`. Assets that Dagster rejects are omitted with a warning, and `govern` adds stand-ins for them.
 
     A developer's local node has no partners. The list is empty then, and `govern` adds stand-ins that read samples.
 
@@ -88,7 +94,6 @@ def partner_assets(
 
     Raises:
         ConfigError: no node is named, or `exchange` is no location.
-        FileError: a store cannot be listed, and never was.
         NodeError: the node gives no answer, and has given none before.
     """
     if in_test() or (not home and client is None and is_local(notebook=_called_by_notebook())):
@@ -100,10 +105,7 @@ def partner_assets(
         client = PatientClient(client, WORKER_WAIT_S)
     # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
     dg.AssetSpec("named", group_name=group_name)
-    published = _published(shared, place) if shared is not None else None
-    if shared is not None and not published:
-        places = ", ".join(sorted({location.address for location in shared.locations.values()}))
-        log.warning("nothing is published in %s: if a partner has published there, check the address", places)
+    published = _list_if_reachable(shared, place) if shared is not None else None
     try:
         assets = _known_to_node(client, place, published)
     except NodeUnreachableError:
@@ -117,12 +119,28 @@ def partner_assets(
         shown = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:
         shown = _published_or_outdated(assets, published)
+    if shared is not None and published is None:
+        # The node may not know all partitions in the exchange.
+        shown = [row if row.shared else replace(row, is_truncated=True) for row in shown]
     ordered = sorted(shown, key=lambda row: (row.asset, row.partition))
     specs = (
         _spec_if_possible(asset, list(rows), group_name, io_manager_key)
         for asset, rows in groupby(ordered, key=lambda row: row.asset)
     )
     return [spec for spec in specs if spec is not None]
+
+
+def _list_if_reachable(shared: SharedLocations, place: NodePlace | None) -> _Published | None:
+    """List the exchange, or return None during an outage, so that the node's own listing is used instead."""
+    try:
+        published = _published(shared, place)
+    except FileError as exc:
+        log.warning("%s; listing the assets that the node knows instead", exc)
+        return None
+    if not published:
+        places = ", ".join(sorted({location.address for location in shared.locations.values()}))
+        log.warning("nothing is published in %s: if a partner has published there, check the address", places)
+    return published
 
 
 def _called_by_notebook() -> bool:
@@ -145,7 +163,7 @@ def newest_of_partners(
         NodeError: the node gives no answer.
     """
     published = _published(exchange) if exchange is not None else None
-    assets = [row for row in _known_to_node(client, home, published) if not row.out_of_date]
+    assets = [row for row in _known_to_node(client, home, published) if not (row.out_of_date or row.problem)]
     return assets if published is None else _published_or_outdated(assets, published)
 
 
@@ -161,18 +179,31 @@ def _known_to_node(
     client: NodeClient, home: NodePlace | None, published: _Published | None
 ) -> list[PartnerAsset]:
     """The partner assets that the node knows, after it was shown the published assets that were new to it."""
-    assets = client.partner_assets(out_of_date=True)
+    assets = client.partner_assets(out_of_date=True, complete=True)
     if published is not None and _submit_new_sidecars(client, home, published, assets):
-        assets = client.partner_assets(out_of_date=True)
+        assets = client.partner_assets(out_of_date=True, complete=True)
     return assets
 
 
 def _published_or_outdated(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
-    """The published and the shared assets, and those that are out of date: definitions have to load without a copy."""
+    """Select the published and shared versions, and unreadable ones, whose copies may have been deleted."""
+    rows = list(assets)
+    names = {slot.asset for slot in published}
+    truncated = {
+        slot.asset for slot in published.keys() - {AssetSlot(row.asset, row.partition) for row in rows}
+    }
     return [
-        replace(row, columns=[]) if row.out_of_date else row
-        for row in assets
-        if row.out_of_date or row.shared or (row.asset, row.partition) in published
+        replace(
+            row,
+            columns=[] if row.out_of_date else row.columns,
+            is_truncated=row.is_truncated or row.asset in truncated,
+            is_share_stopped=row.is_share_stopped and row.asset not in names,
+        )
+        for row in rows
+        if row.out_of_date
+        or row.shared
+        or (row.asset, row.partition) in published
+        or (row.problem and row.asset in names)
     ]
 
 
@@ -218,7 +249,7 @@ def _submit_new_sidecars(
         NodeUnreachableError: the node does not answer.
     """
     member = _own_member(home)
-    held = {(row.asset, row.partition) for row in known}
+    held = {(row.asset, row.partition) for row in known if not row.problem}
     unknown = [
         slot for slot in published if slot not in held and AssetName.of_id(slot.asset).member != member
     ]
@@ -281,13 +312,38 @@ def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
     return sorted(accepted[:PARTITIONS_MAX])
 
 
-def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
-    partitions = _partitions(asset, rows)
-    among = set(partitions) or {""}
-    # Raises if no partition is left. Then there is no asset to show.
-    newest = max(
-        (row for row in rows if row.partition in among), key=lambda row: (row.made_at, row.generation)
+def _define_partitions(
+    asset: str, rows: list[PartnerAsset]
+) -> tuple[dg.PartitionsDefinition[Any] | None, str]:
+    """Return an asset's partitions definition, and the value of `PARTITIONING` if the definition is a guess."""
+    if rows[0].partitioning is not None:
+        try:
+            return build_partitions(rows[0].partitioning), ""
+        except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
+            log.warning(
+                "ignoring the partitioning of %a, which Dagster rejects (%s)", asset, type(exc).__name__
+            )
+    if not max(rows, key=lambda row: (row.made_at, row.partition)).partition:
+        return None, ""
+    keys = _partitions(asset, rows)
+    if not keys:
+        raise ValueError(f"{asset} has no valid partition key")
+    is_truncated = any(row.is_truncated for row in rows) or len(keys) < sum(
+        bool(row.partition) for row in rows
     )
+    return dg.StaticPartitionsDefinition(keys), TRUNCATED if is_truncated else UNKNOWN
+
+
+def _explain_unavailable(rows: list[PartnerAsset]) -> str:
+    for row in reversed(rows):
+        if row.problem:
+            return f"partition {row.partition}: {row.problem}" if row.partition else row.problem
+    return "its writer has stopped sharing it" if rows[0].is_share_stopped else ""
+
+
+def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
+    partitions, doubt = _define_partitions(asset, rows)
+    newest = max(rows, key=lambda row: (row.made_at, row.generation))
     governance, writer = newest.governance, AssetName.of_id(asset).member
     metadata: dict[str, Any] = {
         ASSET_KEY: asset,
@@ -304,6 +360,12 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         "comity/data_classes": dg.MetadataValue.json(governance.data_classes),
         "comity/restrictions": dg.MetadataValue.json(term_values(governance.restrictions)),
     }
+    if doubt:
+        metadata[PARTITIONING] = doubt
+    if reason := _explain_unavailable(rows):
+        metadata[UNAVAILABLE] = reason
+        if newest.shared:
+            log.warning("Comity: steps cannot read %s: %s.", asset, reason)
     if newest.shared:
         metadata[SHARED] = True
     if newest.columns:
@@ -312,10 +374,10 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
         metadata[COLUMN_SCHEMA] = dg.TableSchema(columns=columns)
     return dg.AssetSpec(
         key=dg.AssetKey(parts_of(asset)),
-        description=f"Published by {writer}; admitted by this organization's node.",
+        description=f"Published by {writer}. Your node verifies each version when a step reads it.",
         metadata=metadata,
         group_name=group_name,
-        partitions_def=dg.StaticPartitionsDefinition(partitions) if partitions else None,
+        partitions_def=partitions,
     )
 
 

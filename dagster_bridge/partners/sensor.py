@@ -12,10 +12,13 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
+from comity.dagster_bridge.dagster_facts.asset_facts import name_of
+from comity.dagster_bridge.dagster_facts.internals import partition_loading_context
 from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
+from comity.dagster_bridge.partners.target_partitions import map_to_target
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.writing.spelling import AssetName, parts_of
 from comity.steps.node_access.node_place import is_local
 from comity.steps.storage.exchange.settings import Locations, shared_locations
 from comity.steps.storage.port import FileError
@@ -25,6 +28,8 @@ INTERVAL_S: Final = 30
 REQUESTS_MAX: Final = 50
 """Most runs that one look requests. The next look goes on with the others. Dagster allows one minute for a look, and
 keeps the requests with the cursor in a column that has 65,535 bytes in MySQL."""
+EVENTS_MAX: Final = 500
+"""The most materializations that one tick reports. The next tick continues with the rest."""
 PARTITIONS_MAX: Final = 10_000
 """Most partitions that are watched: as many as an intent can make. If there are more, the first by name are watched."""
 VERSIONS_TAG: Final = "comity/partner_versions"
@@ -54,9 +59,12 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     """A sensor that requests a run when every watched asset exists, and again when one has a new version.
 
     The sensor looks at the records that the organization's own node has verified, not at files. If a version was rolled
-    back, the version before it counts. If the assets have partitions, each partition gets its own run under its own
-    key. A watched asset without partitions counts for all partitions. No run is requested twice, because the run key is
-    made from the new versions and the versions before.
+    back, the version before it counts. Partitions are mapped as the target's inputs map them, so a monthly target runs
+    once all of the month's days exist. A watched asset without partitions counts for all partitions. No run is
+    requested twice, because the run key is derived from the new versions and the previous ones.
+
+    Without `target` and `job`, the sensor reports each new version to Dagster as a materialization instead. Automation
+    conditions and asset sensors then react to partners' assets as they do to your own.
 
     Args:
         name: the sensor's name in Dagster.
@@ -92,9 +100,14 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
             return dg.SkipReason(f"the node was not asked: {exc}")
         except FileError as exc:
             return dg.SkipReason(str(exc))
-        return _run_requests(watched, rows, context.cursor)
+        stopped = sorted({row.asset for row in rows if row.is_share_stopped}.intersection(watched))
+        if stopped:
+            context.log.warning("Comity: no longer shared with this organization: %s", ", ".join(stopped))
+        if target is None and job is None:
+            return _report_versions(context, [row for row in rows if row.asset in watched])
+        return _run_requests(context, sensor.job_name, _newest(watched, rows))
 
-    return dg.SensorDefinition(
+    sensor = dg.SensorDefinition(
         name=name,
         evaluation_fn=look,
         target=target,
@@ -103,21 +116,57 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         default_status=default_status,
         description=description or f"New versions of {', '.join(watched[:_NAMED_MAX])}",
     )
+    return sensor
+
+
+def _report_versions(
+    context: dg.SensorEvaluationContext, rows: Iterable[PartnerAsset]
+) -> dg.SensorResult | dg.SkipReason:
+    """Report the versions that no earlier tick has reported, under the project's keys for these assets."""
+    by_slot = {f"{row.asset}@{row.partition}": row for row in rows}
+    seen = {slot: version for slot, version in _met(context.cursor).items() if slot in by_slot}
+    new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGITS]]
+    if not new:
+        return dg.SkipReason("no version is new")
+    keys: dict[str, dg.AssetKey] = {}
+    if context.repository_def is not None:
+        graph = context.repository_def.asset_graph
+        keys = {name_of(graph, key): key for key in graph.external_asset_keys}
+    events: list[dg.AssetMaterialization] = []
+    for slot in new[:EVENTS_MAX]:
+        row = by_slot[slot]
+        seen[slot] = row.actuation[:_DIGITS]
+        events.append(
+            dg.AssetMaterialization(
+                keys.get(row.asset, dg.AssetKey(parts_of(row.asset))),
+                partition=row.partition or None,
+                metadata={"comity/actuation": row.actuation, "comity/generation": row.generation},
+            )
+        )
+    return dg.SensorResult(asset_events=events, cursor=_cursor(seen))
 
 
 def _run_requests(
-    watched: Sequence[str], rows: Iterable[PartnerAsset], cursor: str | None
+    context: dg.SensorEvaluationContext, job_name: str | None, newest: Mapping[str, Mapping[str, str]]
 ) -> dg.SensorResult | dg.SkipReason:
-    newest = _newest(watched, rows)
-    missing = [asset for asset in watched if not newest[asset]]
+    missing = [asset for asset, versions in newest.items() if not versions]
     if missing:
         more = f" and {len(missing) - _NAMED_MAX} more" if len(missing) > _NAMED_MAX else ""
         return dg.SkipReason(f"there is no version yet of {', '.join(missing[:_NAMED_MAX])}{more}")
-    seen = _met(cursor)
+    repository = context.repository_def
+    if repository is not None and job_name is not None and repository.has_job(job_name):
+        job = repository.get_job(job_name)
+        with partition_loading_context(
+            dynamic_partitions_store=context.instance if context.instance_ref else None
+        ):
+            newest = {asset: map_to_target(job, asset, versions) for asset, versions in newest.items()}
+    seen = _met(context.cursor)
     now = _complete_partitions(newest)
     new = [partition for partition in sorted(now) if seen.get(partition) != _digest(now[partition])[:_DIGITS]]
     if not new:
-        return dg.SkipReason("no version is new")
+        return dg.SkipReason(
+            "no version is new" if now else "no partition of the target has all of its inputs yet"
+        )
     requests: list[dg.RunRequest] = []
     for partition in new[:REQUESTS_MAX]:
         digest = _digest(now[partition])

@@ -22,9 +22,8 @@ from comity.node.api.context import (
     json_answer,
     routes_for,
 )
-from comity.node.api.partner_shares import shared_assets
+from comity.node.api.partner_shares import list_partner_assets
 from comity.node.api.period_ends import end_periods_within
-from comity.node.api.unavailable_coalitions import remembered_partner_assets
 from comity.node.client.column_forms import ComparedColumns, ContactColumns
 from comity.node.client.export_forms import ReturnedColumns
 from comity.node.client.forms import (
@@ -67,9 +66,9 @@ from comity.node.client.value_forms import PermitValues, ValuesForm
 from comity.node.facts import published_assets
 from comity.node.facts.assets import asset_id
 from comity.node.facts.compared_columns import compared_columns
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.facts.table_reads import undeclared_assets
 from comity.node.facts.unclassified_assets import check_new_version
-from comity.node.home.share_notes import shared_by_partners
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
@@ -237,6 +236,8 @@ async def actuate(at: At, form: ActuationForm) -> Response:
             return answer
         versions = [bytes.fromhex(version.actuation) for version in (answer, *answer.also)]
         try:
+            for core in sharing_coalitions(at.core, asset):
+                shares.save_partitioning(core, at.of(core).surroundings.home, versions[0], form.partitioning)
             return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
         except Refused as refusal:
             # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
@@ -339,16 +340,9 @@ async def governed_assets(at: At) -> Response:
 
 
 @routes.get("/partner-assets", list[PartnerAsset])
-async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
-    """The assets that partners publish or share. With `out_of_date`, also those whose newest version is out of date."""
-    home, listed = at.surroundings.home, set[str]()
-    for service in at.service.all():
-        await api_steps.fetch_partner_heads(service)
-        listed |= await shared_assets(service)
-    shared = await at.service.call(shared_by_partners, home, listed)
-    rows = await at.service.call(remembered_partner_assets, at.core, home)
-    rows = [replace(row, shared=row.asset in shared) for row in rows if out_of_date or not row.out_of_date]
-    answer = json_answer(rows)
+async def partner_assets(at: At, *, out_of_date: bool = False, complete: bool = False) -> Response:
+    """The assets that partners publish or share. `out_of_date` and `complete` add versions that no step can read."""
+    answer = json_answer(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer

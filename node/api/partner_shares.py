@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 import trio
 
-from comity.node.api.step_requests import InputSlot, fetch_heads
+from comity.node.api.context import RequestContext
+from comity.node.api.step_requests import InputSlot, fetch_heads, fetch_partner_heads
+from comity.node.api.unavailable_coalitions import remembered_partner_assets
+from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import CoalitionCore
+from comity.node.core.partner_listings import index_terms
 from comity.node.core.service import Service
 from comity.node.facts.published_assets import PARTNER_SLOTS_MAX
+from comity.node.home.share_notes import shared_by_partners
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     AskSharesFrame,
@@ -26,31 +32,62 @@ PAGES_MAX: Final = 64
 """Pages that are read of one node."""
 ASSETS_MAX: Final = PARTNER_SLOTS_MAX
 """Assets of one node that are remembered as shared at a time. No more of its versions are listed."""
-HEADS_S: Final = 20.0
-"""The time for the versions that are new here. The next listing goes on with the others."""
+REFRESH_S: Final = 20.0
+"""The total time that partners get to respond, which is below the client's timeout. The next listing continues."""
 
 
-async def shared_assets(service: Service) -> set[str]:
-    """The assets that the connected nodes share with this organization in one coalition."""
-    assets: set[str] = set()
-
-    async def ask(name: str) -> None:
-        slots = await _listed_by(service, name)
-        assets.update(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
-        held = await service.call(
-            _held_with_versions, service.core, [slot.record for slot in slots if slot.record]
-        )
-        new = [slot for slot in slots if slot.record is not None and slot.record not in held]
-        with trio.move_on_after(HEADS_S):
-            wanted = (
-                InputSlot(slot.asset, slot.partition, PRODUCTION, known=False) for slot in reversed(new)
+async def list_partner_assets(at: RequestContext, *, out_of_date: bool, complete: bool) -> list[PartnerAsset]:
+    """Refresh what the connected partners share, and list their newest versions with the terms of their shares."""
+    listed: list[tuple[Service, SharedSlot]] = []
+    with trio.move_on_after(REFRESH_S):
+        async with trio.open_nursery() as nursery:
+            for context in {**at.surroundings.desks, at.core.coalition: at}.values():
+                nursery.start_soon(fetch_partner_heads, context.service)
+                for node in sorted(context.service.connected_nodes()):
+                    nursery.start_soon(_refresh_node, context, node, listed)
+    home = at.surroundings.home
+    shared = await at.service.call(shared_by_partners, home, {slot.asset for _, slot in listed})
+    rows = await at.service.call(remembered_partner_assets, at.core, home)
+    truncated: set[str] = set()
+    for service in at.service.all():
+        unfetched = await _find_unfetched(service, [slot for source, slot in listed if source is service])
+        truncated.update(slot.asset for slot in unfetched)
+    by_asset = index_terms(service.core.partner_shares for service in at.service.all())
+    result: list[PartnerAsset] = []
+    for row in rows:
+        if (row.out_of_date and not out_of_date) or (row.problem and not complete):
+            continue
+        terms, is_first = by_asset.get(row.asset), not result or result[-1].asset != row.asset
+        result.append(
+            replace(
+                row,
+                shared=row.asset in shared,
+                is_share_stopped=row.asset in shared and terms is not None and not terms.is_shared,
+                partitioning=terms.partitioning if terms is not None and is_first else None,
+                is_truncated=row.is_truncated or row.asset in truncated,
             )
-            await fetch_heads(service, list(wanted)[:PARTNER_SLOTS_MAX])
+        )
+    return result
 
-    async with trio.open_nursery() as nursery:
-        for name in sorted(service.connected_nodes()):
-            nursery.start_soon(ask, name)
-    return assets
+
+async def _refresh_node(at: RequestContext, node: str, listed: list[tuple[Service, SharedSlot]]) -> None:
+    """Add a node's shared partitions to `listed`, and fetch its terms and the versions that are new here."""
+    service = at.service
+    slots = await _listed_by(service, node)
+    assets = set(sorted({slot.asset for slot in slots})[:ASSETS_MAX])
+    listed += [(service, slot) for slot in slots if slot.asset in assets]
+    with trio.move_on_after(PAGE_S):
+        await at.surroundings.sharing.partner_terms.refresh(service, at.surroundings.home, node)
+    new = reversed(await _find_unfetched(service, slots))
+    wanted = [InputSlot(slot.asset, slot.partition, PRODUCTION, known=False) for slot in new]
+    await fetch_heads(service, wanted[:PARTNER_SLOTS_MAX])
+
+
+async def _find_unfetched(service: Service, slots: list[SharedSlot]) -> list[SharedSlot]:
+    held = await service.call(
+        _held_with_versions, service.core, [slot.record for slot in slots if slot.record]
+    )
+    return [slot for slot in slots if slot.record is not None and slot.record not in held]
 
 
 def _held_with_versions(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:

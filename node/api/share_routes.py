@@ -30,7 +30,6 @@ from comity.node.client.share_forms import (
     ShareState,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.core.service import Service
 from comity.node.facts.assets import asset_id, governs
 from comity.node.intents.work import fetches, shares
 from comity.node.intents.work.permitted_reads import decision_records
@@ -147,12 +146,12 @@ async def fetch(at: At, form: RangeForm) -> Response:
     """A range of the files of a step's inputs, as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))
     held, writer, ask = await at.service.call(fetches.file_request, at.core, form)
-    service = at.service.of(held.core)
-    answer = await _from_writer(service, writer, ask)
+    there = at.of(held.core)
+    answer = await _from_writer(there, writer, ask)
     if isinstance(answer, ProblemFrame) and answer.code == "fetch_refused":
         # The records of a large step are larger than a range, so they are sent only to a writer that may lack them.
         records = await at.service.call(decision_records, held.core, held.permit)
-        answer = await _from_writer(service, writer, msgspec.structs.replace(ask, records=records))
+        answer = await _from_writer(there, writer, msgspec.structs.replace(ask, records=records))
     if isinstance(answer, bytes):
         return Response(answer, media_type=BYTES)
     if answer.code == "permit_expired":
@@ -164,12 +163,13 @@ async def fetch(at: At, form: RangeForm) -> Response:
     raise Refused(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
-async def _from_writer(service: Service, writer: str, ask: AskFiles) -> bytes | ProblemFrame:
+async def _from_writer(at: RequestContext, writer: str, ask: AskFiles) -> bytes | ProblemFrame:
     """The range from the first node of a writer that gives it, or else a node's problem.
 
     Raises:
         Refused: no node of the writer has answered.
     """
+    service, terms = at.service, at.surroundings.sharing.partner_terms
     problems: list[ProblemFrame] = []
     failure = RequestError(Reason.UNREACHABLE, writer)
     for name in service.connected_nodes_of(writer):
@@ -182,6 +182,10 @@ async def _from_writer(service: Service, writer: str, ask: AskFiles) -> bytes | 
         except DecodeError as exc:
             raise Refused("fetch_refused", f"the answer of {writer} is malformed: {exc}") from exc
         if problem is None:
+            # The recipient list has to be on disk before a step can derive anything from the rows.
+            if not await terms.refresh(service, at.surroundings.home, name, ask.permit):
+                text = f"the terms of the shares of {writer} could not be fetched and stored"
+                raise Refused(TRANSFER_BROKEN, text, 503)
             return answer
         problems.append(problem)
     if problems:

@@ -16,6 +16,7 @@ import trio
 
 from comity.attestation.machines.releasing import subject_of
 from comity.gossip.transport import PeerName
+from comity.node.api.partner_terms import TermsFetcher
 from comity.node.client.problems import Refused
 from comity.node.client.share_forms import TRANSFER_BROKEN
 from comity.node.core.core import CoalitionCore
@@ -45,6 +46,7 @@ class ShareService:
 
     def __init__(self, files: SharedFiles) -> None:
         self.files = files
+        self.partner_terms = TermsFetcher()
 
     async def answer(self, service: Service, peer: PeerName, payload: bytes) -> bytes:
         """Answer a peer's request for a range of files (the transport's handler)."""

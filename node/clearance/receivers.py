@@ -15,6 +15,7 @@ from comity.attestation.machines.releasing import (
     copy_record_id,
     release_needs,
 )
+from comity.attestation.policy.releases import EVERYBODY
 from comity.node.clearance.request import MissingReleases, Request, UnmetCondition, Use
 from comity.node.client.forms import TermForm
 from comity.node.core.core import CoalitionCore
@@ -22,10 +23,11 @@ from comity.node.core.voucher_state import owners_withdrawn
 from comity.node.facts.approvers import credential_of
 from comity.node.facts.assets import governance_in
 from comity.node.facts.questions import why_not_taken
+from comity.node.facts.recipient_lists import find_exclusions
 from comity.node.facts.results import VersionRecord, sharing, why_outdated, why_replaced
 from comity.node.facts.unconfirmed_restore import approvers_waiting, restore_refusal
 from comity.node.facts.versions import with_twins
-from comity.node.messages.copy_causes import copy_lacks, crossing_ended, not_shared
+from comity.node.messages.copy_causes import copy_lacks, crossing_ended, explain_exclusion, not_shared
 from comity.node.messages.escaping import named
 from comity.protocol.pooling.records import is_answer
 
@@ -107,7 +109,23 @@ def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
 
 
 def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
-    return _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
+    """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
+    yield from _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
+    for held in request.versions:
+        for core, version in sharing(*held, request.receiver):
+            partners = sorted(core.holdings.epoch.members.keys() - {core.identity.member})
+            for reader in partners if request.receiver == EVERYBODY else [request.receiver]:
+                yield from _check_recipient_lists(core, version, reader)
+
+
+def _check_recipient_lists(
+    core: CoalitionCore, version: VersionRecord, reader: str
+) -> Iterator[UnmetCondition]:
+    asset = version.body.asset
+    for origin, owner, source in find_exclusions(core, version, reader):
+        is_member = reader in origin.holdings.epoch.members
+        cause = explain_exclusion(asset, reader, owner, source, origin.name, is_member=is_member)
+        yield UnmetCondition(cause, origin if source else None, asset)
 
 
 def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:

@@ -24,6 +24,7 @@ from comity.node.client.term_forms import TermForm as TermForm  # noqa: PLC0414
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.deciding.column_classes import names_among, names_without
 from comity.protocol.deciding.execution_modes import Way
+from comity.protocol.exchange.partitioning import Partitioning
 
 ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
 StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
@@ -557,6 +558,8 @@ class ActuationForm:
     shared_digest: str = ""
     """The digest of the Parquet file that the node has got for partners, if the store keeps another form."""
     shared_size: int = 0
+    partitioning: Partitioning | None = None
+    """How a shared asset is partitioned. The node passes it on to the share's recipients; it enters no record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -775,3 +778,11 @@ class PartnerAsset:
     """Whether a withdrawal has reached the version. It is listed only on request, and no step can read it."""
     shared: bool = False
     """Whether the writer shares the asset with this organization through its node, or has done so."""
+    is_share_stopped: bool = False
+    """Whether the writer has stopped that share."""
+    problem: str = ""
+    """Why no step can read the version, such as a failed check. These versions are listed only with `complete`."""
+    partitioning: Partitioning | None = None
+    """The writer's partitioning, if it is known. Only the first row of each asset has it."""
+    is_truncated: bool = False
+    """Whether the asset has partitions that this listing omits."""

@@ -430,12 +430,18 @@ class NodeClient:
 
         return self._get("/v1/governed-assets", GovernedForm)
 
-    def partner_assets(self, *, out_of_date: bool = False) -> list[PartnerAsset]:
-        """The assets that partners publish, as this node has verified them; perhaps with those that are out of date."""
+    def partner_assets(self, *, out_of_date: bool = False, complete: bool = False) -> list[PartnerAsset]:
+        """List the assets that partners publish or share, as this node has verified them.
+
+        Args:
+            out_of_date: include versions that a withdrawal has reached.
+            complete: include versions that no step can read for another reason, each with its `problem`.
+        """
         from comity.node.client.forms import PartnerAsset
 
-        query = "?out_of_date=true" if out_of_date else ""
-        return self._get(f"/v1/partner-assets{query}", list[PartnerAsset])
+        options = {"out_of_date": out_of_date, "complete": complete}
+        query = "&".join(f"{name}=true" for name, is_set in options.items() if is_set)
+        return self._get(f"/v1/partner-assets?{query}".removesuffix("?"), list[PartnerAsset])
 
     # Reader
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from comity.protocol.exchange.partitioning import Partitioning
+
 NOT_SHARED: Final = "asset_not_shared"
 VERSION_REPLACED: Final = "version_replaced"
 WRITER_OFFLINE: Final = "writer_offline"
@@ -19,6 +21,10 @@ class Share:
     """The whole asset id."""
     to: list[str]
     since: int
+    is_restricted: bool = False
+    """Whether the recipients were chosen with `--to`, so that passing the data on needs the owner's consent."""
+    partitioning: Partitioning | None = None
+    """The partitioning that the step reported with the newest version; None if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +49,8 @@ class ShareRecipient:
     fetched_generation: int = 0
     fetched_partition: str = ""
     fetched_at: int = 0
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings about the release of Comity that the member runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +71,8 @@ class ShareState:
     bytes_kept: int = 0
     missing: list[str] = field(default_factory=list[str])
     """The sentences that say why no recipient gets a version."""
+    is_restricted: bool = False
+    """Whether recipients need this organization's consent to pass the data on to other members."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -449,6 +449,21 @@ class PartnerCopy(TypedDict):
     """Whether the writer's node gave the member the table. Otherwise the writer has made the copy."""
 
 
+class OnwardDelivery(TypedDict):
+    """Versions that a partner derived from an asset and passed on to another member, according to its own records."""
+
+    asset: str
+    """The derived asset."""
+    member: str
+    """The member that wrote the derived asset and passed it on."""
+    to: str
+    """The member that received it, or `*` for every member."""
+    versions: int
+    """The number of versions that were passed on."""
+    last: int
+    """When the most recent of these versions was first delivered."""
+
+
 class ResultLook(TypedDict):
     """A look at the rows of a result that waited for an approval."""
 
@@ -497,6 +512,8 @@ class AssetUses(TypedDict):
     """The copies that partners got, the last first."""
     copies_more: int
     """The number of further copies that are left out."""
+    onward: list[OnwardDelivery]
+    """The onward deliveries whose records this node holds, most recent first."""
     looks: list[ResultLook]
     """The looks of this organization's people at the rows of results, the last first."""
     looks_more: int

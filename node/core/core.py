@@ -7,8 +7,9 @@ Records of the machines are stored before their messages are put into the outbox
 
 from __future__ import annotations
 
+import secrets
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -61,6 +62,7 @@ from comity.node.core.outgoing import (
     Wake,
     news_of,
 )
+from comity.node.core.partner_listings import PartnerShares
 from comity.node.core.past_intents import UNDER_WAY_MAX, past_intent, past_intents
 from comity.node.core.pending_approvals import PendingApprovals
 from comity.node.core.restored_credentials import RestoreState
@@ -148,6 +150,13 @@ class CoalitionCore(BaseCore):
         """Whether an earlier version is cleared for a rollback. Clearance lies above the core."""
         self.shares: Mapping[str, Share] = {}
         """The own assets that the operator shares in this coalition, by their whole ids."""
+        self.stopped_shares: Mapping[str, Share] = {}
+        """Restricted shares without recipients. The restriction still applies to the data that partners fetched."""
+        self.shares_revision = secrets.token_bytes(32)
+        """Changes with the shares, so that partners can poll for changes cheaply."""
+        self.partner_shares = PartnerShares()
+        self.traced_sources: dict[bytes, frozenset[tuple[str, str]]] = {}
+        """The cache of `facts/recipient_lists.py`: the partners' assets in each version's lineage."""
         self.reported: set[bytes] = set()
         """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
         self.home: Path | None = None
@@ -174,6 +183,11 @@ class CoalitionCore(BaseCore):
         self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
         load = partial(past_intent, store, self.holdings, author)
         self.requester = Requester(author, self.holdings, clock.started, load)
+
+    def set_shares(self, shares: Collection[Share]) -> None:
+        self.shares = {share.asset: share for share in shares if share.to}
+        self.stopped_shares = {share.asset: share for share in shares if not share.to}
+        self.shares_revision = secrets.token_bytes(32)
 
     def _read_governance(self) -> None:
         """Verify the stored governance records that are new, and take note of those that were verified before."""

@@ -134,7 +134,7 @@ def _answer(  # noqa: PLR0912  # one case for each request
         case AskVoucherFrame():
             return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
         case AskSharesFrame():
-            return shares_page(core, member_of(peer), request.after)
+            return shares_page(core, member_of(peer), request)
         case CosignFrame():
             return answer_cosign(core, request, peer)
         case AskStatementFrame():

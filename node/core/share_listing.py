@@ -1,4 +1,4 @@
-"""Lists for a partner's node the partitions that this node shares with its organization.
+"""Lists for a partner's node the partitions that this node shares with its organization, and the shares' terms.
 
 Spec: docs/spec/sharing.md.
 """
@@ -12,13 +12,47 @@ from comity.attestation.machines.releasing import back_to_copy, copy_record_id, 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.exchange.frames import SharedSlot, SharesFrame
-from comity.protocol.limits import SHARED_SLOTS_MAX
+from comity.protocol.exchange.frames import AskSharesFrame, SharedSlot, SharesFrame, ShareTerms
+from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
+from comity.protocol.writing.encoding import encode
 
 
-def shares_page(core: CoalitionCore, member: str, after: SharedSlot | None) -> SharesFrame:
+def shares_page(core: CoalitionCore, member: str, request: AskSharesFrame) -> SharesFrame:
+    after = request.after
     start = (after.asset, after.partition) if after is not None else ("", "")
+    if request.wants_terms:
+        if request.revision == core.shares_revision:
+            return SharesFrame(revision=core.shares_revision)
+        return _build_terms_page(core, member, start[0])
     return SharesFrame(tuple(islice(_slots_after(core, member, start), SHARED_SLOTS_MAX)))
+
+
+def _build_terms_page(core: CoalitionCore, member: str, after: str) -> SharesFrame:
+    page, size = list[ShareTerms](), 0
+    for terms in _list_terms(core, member, after):
+        if len(page) == SHARED_SLOTS_MAX or size > PARTITIONING_BYTES_MAX:
+            return SharesFrame(terms=tuple(page), revision=core.shares_revision, has_more=True)
+        page.append(terms)
+        size += len(encode(terms))
+    return SharesFrame(terms=tuple(page), revision=core.shares_revision)
+
+
+def _list_terms(core: CoalitionCore, member: str, after: str) -> Iterator[ShareTerms]:
+    """List the terms for one member. A member that is not a recipient learns only that an asset is restricted."""
+    shares = {**core.stopped_shares, **core.shares}
+    for asset in sorted(asset for asset in shares if asset > after):
+        share = shares[asset]
+        if member in share.to:
+            recipients = tuple(name for name in share.to if name in core.holdings.epoch.members)
+            yield ShareTerms(
+                asset,
+                is_shared=True,
+                is_restricted=share.is_restricted,
+                recipients=recipients if share.is_restricted else (),
+                partitioning=share.partitioning,
+            )
+        elif share.is_restricted:
+            yield ShareTerms(asset, is_restricted=True)
 
 
 def _slots_after(core: CoalitionCore, member: str, start: tuple[str, str]) -> Iterator[SharedSlot]:

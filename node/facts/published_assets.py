@@ -1,4 +1,4 @@
-"""Lists the assets that partners publish, with their newest sound versions and states. Functions of the core."""
+"""Lists the assets that partners publish, with their newest versions and states. Functions of the core."""
 
 from __future__ import annotations
 
@@ -27,50 +27,75 @@ PARTNER_SLOTS_MAX: Final = 2_000
 
 def all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
-    rows = (row for coalition in core.coalitions.present() for row in partner_assets(coalition))
-    newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
+    present = core.coalitions.present()
+    rows = [
+        replace(row, problem=f"this organization is no longer a member of {coalition.name}")
+        for coalition in core.coalitions
+        if coalition not in present
+        for row in partner_assets(coalition)
+    ]
+    current = (row for coalition in present for row in partner_assets(coalition))
+    rows += sorted(current, key=lambda row: (row.generation, not row.problem))
+    newest = {(row.asset, row.partition): row for row in rows}
     return [newest[slot] for slot in sorted(newest)]
 
 
 def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
-    """The newest promoted versions of other members' assets whose lineage this node holds and finds sound.
+    """List the newest promoted versions of current and former partners, in the realm that this node's runs use.
 
-    The versions are those of the realm in which this node's runs usually work. Those that are out of date are
-    among them, and say so.
+    A version that no step can read is marked with `out_of_date` or `problem`. Omitting it would change the reader's
+    asset graph, and a step that reads all partitions would silently skip it.
     """
     rows: list[PartnerAsset] = []
-    for head in _partner_heads(core)[0]:
-        stands = (
-            readable_head(core, newest) if (newest := standing(core.holdings, head)) is not None else None
-        )
+    heads, omitted = _partner_heads(core)
+    for head in heads:
+        newest = standing(core.holdings, head)
+        stands = readable_head(core, newest) if newest is not None else head
         version = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
         if version is None or version.header.governance is None:
             continue
         codes = {finding.cause.code for finding in findings_against(core, version)}
-        if codes <= {OUT_OF_DATE} and not any(certificate_problems([(core, version)])):
-            rows.append(replace(_partner_asset(version, version.header.governance), out_of_date=bool(codes)))
+        codes.update(finding.cause.code for _, finding in certificate_problems([(core, version)]))
+        problem = ""
+        if core.holdings.epoch.writer_of(version.body.asset) is None:
+            problem = f"its writer is no longer a member of {core.name}"
+        elif newest is None:
+            problem = "its newest version was invalidated"
+        elif codes - {OUT_OF_DATE}:
+            problem = f"its newest version was rejected ({', '.join(sorted(codes))})"
+        row = _partner_asset(version, version.header.governance)
+        rows.append(
+            replace(
+                row, out_of_date=OUT_OF_DATE in codes, problem=problem, is_truncated=head.asset in omitted
+            )
+        )
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 
 def slots_left_out(core: CoalitionCore) -> int:
     """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
-    return sum(_partner_heads(coalition)[1] for coalition in core.coalitions.present())
+    return sum(sum(_partner_heads(coalition)[1].values()) for coalition in core.coalitions.present())
 
 
-def _partner_heads(core: CoalitionCore) -> tuple[list[Head], int]:
-    """The heads of partners, and how many are left out. Large assets get equal shares, for their last partitions."""
+def _partner_heads(core: CoalitionCore) -> tuple[list[Head], dict[str, int]]:
+    """Return partners' heads and the number omitted by asset. Large assets split the limit evenly."""
     chosen: list[Head] = []
-    partners = (m for m in core.holdings.epoch.members.values() if m.id != core.identity.member)
-    known, realm = 0, usual_realm(core)
-    for domain in (domain for partner in partners for domain in partner.namespaces):
+    members = (member for epoch in core.holdings.chain for member in epoch.members.values())
+    domains = {
+        domain for member in members if member.id != core.identity.member for domain in member.namespaces
+    }
+    omitted, realm = dict[str, int](), usual_realm(core)
+    for domain in sorted(domains):
         held = heads_by_asset(core.store, filed_as(domain, realm), core.coalition)
         assets = sorted((heads for heads in held if not is_for_questions(heads[0].asset)), key=len)
         room = PARTNER_SLOTS_MAX
         for place, heads in enumerate(assets):
             share = min(len(heads), -(-room // (len(assets) - place)))
             chosen += heads[len(heads) - share :]
-            room, known = room - share, known + len(heads)
-    return chosen, known - len(chosen)
+            room -= share
+            if share < len(heads):
+                omitted[heads[0].asset] = len(heads) - share
+    return chosen, omitted
 
 
 def _partner_asset(version: VerifiedRecord[Actuation], state: GovernanceState) -> PartnerAsset:

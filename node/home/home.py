@@ -123,6 +123,8 @@ class Home:
     """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
     shares = _OfCoalition("shares.json")
     """The assets that the operator shares in the coalition, with their recipients."""
+    partner_shares = _OfCoalition("partner-shares.json")
+    """The terms of partners' shares: recipient lists and partitionings."""
     roots = _OfCoalition("roots.toml")
     proposals = _OfCoalition("proposals")
     """A coalition file for each proposal of the next epoch, to look at and to sign."""

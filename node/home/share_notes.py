@@ -10,6 +10,7 @@ import msgspec
 import structlog
 
 from comity.node.client.share_forms import Share
+from comity.node.core.partner_listings import PartnerShares
 from comity.node.home.home import Home
 from comity.node.home.private_files import read_file, write_file
 from comity.protocol.errors import ConfigError
@@ -22,13 +23,27 @@ log = structlog.get_logger("comity.node")
 
 
 def read_shares(home: Home) -> dict[str, Share]:
-    """The shares by asset. A damaged note shares nothing."""
+    """The shares by asset, including restricted shares that were stopped. A damaged note shares nothing."""
     return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
 
 
 def write_shares(home: Home, shares: Iterable[Share]) -> None:
     """Raises: ConfigError: the note cannot be written."""
     write_file(home.shares, msgspec.json.encode(list(shares)))
+
+
+def read_partner_shares(home: Home) -> PartnerShares:
+    return _read(home.partner_shares, PartnerShares) or PartnerShares(
+        was_damaged=home.partner_shares.exists()
+    )
+
+
+def write_partner_shares(home: Home, shares: PartnerShares) -> None:
+    """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
+    data = msgspec.json.encode(shares)
+    if len(data) > NOTE_BYTES_MAX:
+        raise ConfigError(f"{home.partner_shares} would exceed {NOTE_BYTES_MAX:,} bytes")
+    write_file(home.partner_shares, data)
 
 
 def shared_by_partners(home: Home, listed: Iterable[str] = ()) -> set[str]:

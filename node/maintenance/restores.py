@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 import msgspec
@@ -142,7 +142,12 @@ def after_restore(home: Home) -> AfterRestore:
         [credential for credential in listed if credential.state == "waits"],
         taken_back,
         [undone_by(last), *rules, *unread, *([_MEMORY_LOST] if any(home.pooling.glob("*.offer")) else [])],
-        [share for place in home.coalitions() for share in read_shares(place).values()],
+        [
+            replace(share, partitioning=None)
+            for place in home.coalitions()
+            for share in read_shares(place).values()
+            if share.to
+        ],
     )
 
 

@@ -63,6 +63,26 @@ def crossing_ended(version: Actuation, member: str, owner: str) -> TermForm:
     )
 
 
+def explain_exclusion(
+    asset: str, member: str, owner: str, source: str, coalition: str, *, is_member: bool
+) -> TermForm:
+    """Explain that an owner's recipient list blocks a copy.
+
+    Args:
+        source: the owner's restricted asset, or an empty string if this node has lost the owner's lists.
+        is_member: whether `member` belongs to the owner's coalition. Otherwise, only `--to '*'` can cover it.
+    """
+    recipient = word(member if is_member else EVERYBODY)
+    command = f"comity release approve {word(asset)} --to {recipient} --coalition {word(coalition)}"
+    text = f"{owner} must first run `{command}`, because it restricted who may receive data from {source}"
+    if not source:
+        text = (
+            f"it contains data from {owner}, whose recipient lists this node lost in a restore or a damaged file."
+            f" They are fetched again when the node of {owner} connects"
+        )
+    return TermForm("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
+
+
 def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
     """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
     whom = "partners" if member == EVERYBODY else member

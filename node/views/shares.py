@@ -5,6 +5,7 @@ Functions of the core.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -38,6 +39,8 @@ from comity.protocol.writing.spelling import column_as_written
 
 RECORDS_READ_MAX: Final = 1_000
 """The newest records of an asset's fetches that are read. `comity uses` reads all."""
+FETCHES_SINCE: Final = (0, 5)
+ENFORCES_RECIPIENTS_SINCE: Final = (0, 6)
 
 
 def relay_words(member: str, relay: str) -> str:
@@ -58,6 +61,7 @@ def state_of(
         replace(
             fetched.get(member) or ShareRecipient(member, []),
             missing=[*_missing_for(core, asset, newest, member), *_relays_missing(member, seen)],
+            warnings=list(_check_release(core, member, is_restricted=share.is_restricted)),
         )
         for member in share.to
     ]
@@ -92,7 +96,26 @@ def state_of(
         has_file=has_file,
         bytes_kept=files.bytes_in(files.folder_of(asset)),
         missing=missing,
+        is_restricted=share.is_restricted,
     )
+
+
+def _check_release(core: CoalitionCore, member: str, *, is_restricted: bool) -> Iterator[str]:
+    """Warn if a recipient reports a release that cannot fetch shares or does not enforce recipient lists."""
+    reported = [text for node, text in core.node_versions.items() if member_of(node) == member]
+    oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
+    if oldest is None:
+        yield (
+            f"{member} has not reported its release since this node started. It needs Comity 0.5.0 to fetch a"
+            " share, and 0.6.0 to enforce a recipient list."
+        )
+    elif oldest < FETCHES_SINCE:
+        yield f"{member} runs Comity 0.4.0 or earlier, which cannot fetch a share. Ask it to upgrade."
+    elif is_restricted and oldest < ENFORCES_RECIPIENTS_SINCE:
+        yield (
+            f"{member} runs Comity 0.5.0, which ignores the recipient list and can pass the data on without your"
+            " consent. Ask it to upgrade."
+        )
 
 
 def _why_no_file(version: VersionRecord, since: int) -> list[str]:

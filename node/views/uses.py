@@ -61,6 +61,7 @@ if TYPE_CHECKING:
         AssetUse,
         AssetUses,
         MadeFrom,
+        OnwardDelivery,
         OutOfDate,
         PartnerCopy,
         ResultLook,
@@ -148,17 +149,17 @@ def in_portions(query: Callable[[int, int], list[FiledRecord]]) -> Iterator[list
     return in_pages(query, PORTION)
 
 
-def _copies(core: CoalitionCore, version: bytes) -> Iterator[tuple[int, str, Observation]]:
+def _copies(core: CoalitionCore, version: bytes, signer: str = "") -> Iterator[tuple[int, str, Observation]]:
     """The copies that partners got of a version, each with its time, the partner, and its first record.
 
     A partner's first fetch is one of them. A restored node can record a copy again before a partner sends the first
-    record back.
+    record back. With `signer`, only that member's records are read.
     """
     first: dict[tuple[str, bool], tuple[int, str, Observation]] = {}
     for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = row.read(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
-            if only_allows_fetch(body):
+            if only_allows_fetch(body) or signer not in ("", row.member):
                 continue
             member = str(body.parameters.get(MEMBER, ""))
             key = member, is_fetch(body)
@@ -201,9 +202,11 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
     named = yield from _find_subject(core, name)
     tally = _UsesCollector(core, named, period)
     readers: set[int] = set()
+    versions: dict[bytes, str] = {}
     for page in _versions(core, named.asset):
         for row in page:
             tally.add_version(row)
+        versions |= {row.id: named.asset for row in page if named.has([row.id])}
         readers |= core.store.readers(row.id for row in page)
         yield None
     places = sorted(readers)
@@ -216,6 +219,7 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         for row in page:
             tally.add_giving(row)
         yield None
+    onward = yield from _find_onward_deliveries(core, named.asset, versions, period)
     rows = sorted(tally.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
     copies = sorted(
         tally.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
@@ -227,6 +231,7 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
         "uses_more": max(0, len(rows) - LISTED_MAX),
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
+        "onward": onward,
         "looks": sorted(tally.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(tally.looks) - LISTED_MAX),
         "keys": tally.keys.listed(),
@@ -236,6 +241,30 @@ def uses(core: CoalitionCore, name: str, period: Period) -> Iterator[AssetUses |
             *_crossing_note(core),
         ],
     }
+
+
+def _find_onward_deliveries(
+    core: CoalitionCore, asset: str, versions: dict[bytes, str], period: Period
+) -> Generator[None, None, list[OnwardDelivery]]:
+    """Find the copies that other members gave to third parties, of anything derived from these versions."""
+    if all(coalition.is_alone for coalition in core.coalitions):
+        return []
+    owner = core.holdings.epoch.writer_of(asset)
+    times: dict[tuple[str, str, str], dict[bytes, int]] = {}
+    for portion in _descendants(core, versions):
+        for derived in portion:
+            writer = derived.row.member
+            if not derived.is_new or writer == owner:
+                continue
+            for at, receiver, _ in _copies(derived.holder, derived.row.id, writer):
+                if at in period and receiver != owner:
+                    times.setdefault((derived.made.asset, writer, receiver), {})[derived.row.id] = at
+        yield None
+    deliveries: list[OnwardDelivery] = [
+        {"asset": name, "member": writer, "to": receiver, "versions": len(sent), "last": max(sent.values())}
+        for (name, writer, receiver), sent in times.items()
+    ]
+    return sorted(deliveries, key=lambda row: (row["last"], row["asset"], row["to"]), reverse=True)
 
 
 class _UsesCollector:

@@ -15,6 +15,7 @@ import msgspec
 from comity.protocol.deciding.extracts import Statement
 from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
 from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import (
     ASK_RECORDS_MAX,
     CHAIN_MAX,
@@ -22,6 +23,7 @@ from comity.protocol.limits import (
     FRAME_BYTES_MAX,
     KEYS_MAX,
     LACKED_IDS_MAX,
+    MEMBERS_MAX,
     NOTE_BYTES_MAX,
     NOTES_MAX,
     PAGE_EPOCHS_MAX,
@@ -34,7 +36,7 @@ from comity.protocol.limits import (
 )
 from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.writing.encoding import Form, decode_value, encode
-from comity.protocol.writing.identifiers import AssetId, Code, Digest, Natural, Realm, ShortText
+from comity.protocol.writing.identifiers import AssetId, Code, Digest, MemberId, Natural, Realm, ShortText
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 _Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=RELIED_MAX * 2)]
@@ -259,16 +261,39 @@ class SharedSlot(Form, frozen=True):
     record: Digest | None = None
 
 
+class ShareTerms(Form, frozen=True):
+    """What a writer tells one member about an asset that it shares or has shared.
+
+    Attributes:
+        is_shared: whether that member is a recipient. Only recipients get `recipients` and `partitioning`.
+        is_restricted: whether passing the data on to anyone but `recipients` needs the writer's consent.
+    """
+
+    asset: AssetId
+    is_shared: bool = False
+    is_restricted: bool = False
+    recipients: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    partitioning: Partitioning | None = None
+
+
 class AskSharesFrame(Form, frozen=True, tag="ask_shares", tag_field="frame"):
-    """Please list the partitions that you share with my organization, after this one."""
+    """Please list the partitions that you share with my organization, after this one.
+
+    With `wants_terms`, list the terms of each asset instead, unless they still have this `revision`.
+    """
 
     after: SharedSlot | None = None
+    wants_terms: bool = False
+    revision: Digest | None = None
 
 
 class SharesFrame(Form, frozen=True, tag="shares", tag_field="frame"):
-    """One page of shared partitions, by asset and partition. A full page may have a next one."""
+    """One page of shared partitions or of terms, in ascending order. A full page of `slots` may have a next one."""
 
     slots: Annotated[tuple[SharedSlot, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
+    terms: Annotated[tuple[ShareTerms, ...], msgspec.Meta(max_length=SHARED_SLOTS_MAX)] = ()
+    revision: Digest | None = None
+    has_more: bool = False
 
 
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):

@@ -22,6 +22,7 @@ from comity.node.client import (
 )
 from comity.node.client.column_forms import SUPERSEDED, ColumnCopy
 from comity.node.client.forms import FailureForm
+from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.exchange.sealing import Heading
 from comity.protocol.writing.spelling import AssetName, AssetSlot, asset_spelled
 from comity.steps.course import versions
@@ -71,6 +72,8 @@ class Course:
     code: CodeMeasurement | None = None
     reads: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
     partner_reads: set[str] = field(default_factory=set[str])
+    partitionings: dict[str, Partitioning | None] = field(default_factory=dict[str, Partitioning | None])
+    """The partitioning of each shared output, by asset id, if the orchestrator knows it."""
     copied_from: set[str] = field(default_factory=set[str])
     """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
     sealable: set[str] = field(default_factory=set[str])
@@ -338,7 +341,11 @@ class Course:
             what = f"the work on {output.asset} {output.partition}".rstrip()
             cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
             raise StepRefused(f"{what} was not begun", [cause], self.answer)
-        return replace(begun, permitted=self.exports.adapted(begun.permitted))
+        return replace(
+            begun,
+            permitted=self.exports.adapted(begun.permitted),
+            partitioning=self.partitionings.get(output.asset),
+        )
 
     def _code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
         """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""

@@ -141,7 +141,9 @@ class SharedInput:
         self.reach(partition)
         words, file = words_of(self.name, partition), self._files.get(partition)
         if file is None:
-            raise FileMissingError(f"the permit of this step names no version of {words}")
+            raise FileMissingError(
+                f"{self._writer} had no valid version of {words} when this step was permitted"
+            )
         data, where = (
             self._whole(file, *self._ahead.pop(partition)),
             f"{words}, from the node of {self._writer}",

@@ -29,6 +29,7 @@ from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.deciding.extracts import ORCHESTRATOR, source_of
 from comity.protocol.deciding.replaced_values import KEYS_DIFFER
 from comity.protocol.deciding.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
+from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.writing.spelling import AssetSlot
 from comity.steps.course.asking import PERMITTED, WAIT_SLICE_S
@@ -221,6 +222,7 @@ class BegunOutput:
     """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
     sealed: Keys = field(default_factory=Keys, repr=False)
     """The heading and the key under which it is written; empty if it is not sealed."""
+    partitioning: Partitioning | None = None
 
     @property
     def is_shared(self) -> bool:

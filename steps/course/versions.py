@@ -174,7 +174,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
     for version in asked:
         version.became = "unanswered"
     try:
-        answer = output.client.actuate(replace(form, also=also))
+        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
     except NodeError as exc:
         raise _handle_failed_request(asked, first.measured, exc) from exc
     answers = (answer, *answer.also)
@@ -283,7 +283,8 @@ def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
         version.measured = version.measured and version.output.indexed(version.measured)
     while unrecorded := [version for version in versions if not version.actuation]:
         form, *also = fitting_together(_actuation_forms(unrecorded, worked_ms))
-        answer = unrecorded[0].output.client.actuate(replace(form, also=also))
+        output = unrecorded[0].output
+        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
         for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
             version.actuation, version.became = recorded.actuation, "promoted"
             version.not_shared = answer.not_shared

@@ -87,6 +87,12 @@ def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
             "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
     _say_copies(out, uses, own)
+    for delivery in uses.get("onward", ()):
+        out.print(
+            f"{delivery['member']} passed derived data on to {EVERY.get(delivery['to'], delivery['to'])}:"
+            f" {counted(delivery['versions'], 'version')} of {slot_of(delivery['asset'], '')}, the last at"
+            f" {when(delivery['last'])}."
+        )
     for look in uses.get("looks", ()):
         who, seen = _person(look["who"], own), slot_of(uses["asset"], look["partition"])
         out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")

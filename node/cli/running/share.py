@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -14,12 +14,16 @@ from comity.node.cli.terminal.words import minute
 from comity.node.messages.commands import NEED_COALITION, completed
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.writing.spelling import AssetName, assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.client.share_forms import ShareRecipient, ShareState
+    from comity.node.home.home import Home
 
 app = new_app()
+
+COLUMNS_SHOWN_MAX: Final = 20
+"""The most column names that are printed for one share. `--json` has all of them."""
 
 
 @command(
@@ -41,7 +45,11 @@ def share(
     """Share an asset with partners through your node. Without an asset, list the shares and who has fetched what.
 
     The share begins with the asset's next version. The node then keeps its rows, and gives them to a partner's step
-    that has a permit. Releases and approvals of the policy still apply. A second share of an asset adds recipients.
+    that has a permit. Releases and approvals of the policy still apply. Sharing an asset again adds recipients, who
+    can immediately fetch the versions that the node already stores.
+
+    With --to, recipients need your consent to pass the data, or anything derived from it, on to other members. Their
+    nodes enforce this. Sharing the asset again without --to lifts the restriction.
 
     The node has to run.
     """
@@ -58,8 +66,26 @@ def share(
     lines = [line for state in states for line in ("", *_lines(state))][1:]
     if stop:
         lines.append("Partners keep what they have fetched.")
-    nothing = ["Nothing is shared. Begin with `comity share ASSET`."]
-    show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing)
+    nothing = ["You share nothing. Begin with `comity share ASSET`."]
+    incoming = [] if asset else list(_format_incoming(at.hand().home))
+    show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing, *incoming)
+
+
+def _format_incoming(home: Home) -> Iterator[str]:
+    """List the assets that partners share with this organization, or have stopped sharing."""
+    from comity.node.core.partner_listings import index_terms
+    from comity.node.home.share_notes import read_partner_shares, shared_by_partners
+
+    by_asset = index_terms(map(read_partner_shares, home.coalitions()))
+    assets = sorted(by_asset.keys() & shared_by_partners(home))
+    if assets:
+        yield from ("", "Partners' shares:")
+    for asset in assets:
+        terms = by_asset[asset]
+        status = "shared with you" if terms.is_shared else "no longer shared with you"
+        if terms.recipients:
+            status += f", and restricted to {', '.join(terms.recipients)}"
+        yield f"  {assets_as_written(asset)} is {status}."
 
 
 def _name(state: ShareState) -> str:
@@ -75,15 +101,19 @@ def _lines(state: ShareState) -> Iterator[str]:
     yield from (f"  {line}" for line in _columns(state))
     if state.has_file:
         yield f"  The node has version {state.generation}, and keeps {state.bytes_kept:,} bytes of this asset."
+        yield "  Recipients that you add can fetch this version, too."
     elif state.bytes_kept:
         yield f"  The node has no file of the newest version. It keeps {state.bytes_kept:,} bytes of other versions,"
         yield "  which partners may still fetch."
     else:
         yield "  The share begins with the next version: materialize the asset."
+    if state.is_restricted:
+        yield "  Recipients need your consent to pass this data on to other members. This relies on their nodes."
     yield from (f"  Missing: {sentence}" for sentence in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_fetched(recipient)}."
         yield from (f"    Missing: {_with_coalition(sentence, state)}" for sentence in recipient.missing)
+        yield from (f"    Warning: {warning}" for warning in recipient.warnings)
 
 
 def _with_coalition(sentence: str, state: ShareState) -> str:
@@ -91,7 +121,9 @@ def _with_coalition(sentence: str, state: ShareState) -> str:
 
 
 def _columns(state: ShareState) -> Iterator[str]:
-    columns = ", ".join(state.columns)
+    columns = ", ".join(state.columns[:COLUMNS_SHOWN_MAX])
+    if len(state.columns) > COLUMNS_SHOWN_MAX:
+        columns += f" and {len(state.columns) - COLUMNS_SHOWN_MAX:,} more (see --json)"
     if state.is_closed:
         yield f"Columns that leave: {columns or 'none yet'}."
         return

@@ -8,8 +8,11 @@ Spec: docs/spec/sharing.md.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Final
+
+import msgspec
 
 from comity.attestation.judgement.claims import permitted_items
 from comity.attestation.machines.releasing import back_to_copy, has_results, recipients_waited_for
@@ -36,6 +39,9 @@ from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, Start
 from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.partitioning import KEY_SEPARATOR, Partitioning
+from comity.protocol.limits import PARTITIONING_BYTES_MAX
+from comity.protocol.writing.encoding import encode
 from comity.protocol.writing.identifiers import PRODUCTION
 from comity.protocol.writing.verified import VerifiedRecord
 
@@ -65,19 +71,61 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
     else:
         recipients |= _partners_named(core, form.to)
         _require_shareable(core, asset)
-    shares = {name: share for name, share in core.shares.items() if name != asset}
-    if recipients:
-        shares[asset] = Share(
-            asset, sorted(recipients), before.since if before is not None else core.clock.now()
-        )
-    if form.stop:
-        # It stops also if the disk is full.
-        core.shares = shares
+    share = replace(before or Share(asset, [], core.clock.now()), to=sorted(recipients))
+    if form.to or not form.stop:
+        share = replace(share, is_restricted=bool(form.to))
+    # A share stops even if the disk is full.
+    _save_share(core, home, share, applies_unsaved=form.stop)
+
+
+def _save_share(core: CoalitionCore, home: Home, share: Share, *, applies_unsaved: bool) -> None:
+    by_asset = {**core.stopped_shares, **core.shares, share.asset: share}
+    shares = [entry for entry in by_asset.values() if entry.to or entry.is_restricted]
+    if applies_unsaved:
+        core.set_shares(shares)
     try:
-        write_shares(home, shares.values())
+        write_shares(home, shares)
     except ConfigError as exc:
         raise Refused("shares_full", str(exc), hint="repeat the command before the node restarts") from exc
-    core.shares = shares
+    core.set_shares(shares)
+
+
+def save_partitioning(
+    core: CoalitionCore, home: Home, version_id: bytes, partitioning: Partitioning | None
+) -> None:
+    """Store the partitioning that a step reported with a new production version, if this coalition shares the asset.
+
+    Raises:
+        Refused: `shares_full`.
+    """
+    version = held_version(core.coalitions.holder(version_id, core), version_id)
+    share = core.shares.get(version.body.asset)
+    if share is None or version.header.realm != PRODUCTION:
+        return
+    if not version.body.partition:
+        partitioning = Partitioning(())
+    elif partitioning is not None:
+        partitioning = _hide_unused_keys(core, share.asset, partitioning)
+    if partitioning == share.partitioning:
+        return
+    if partitioning is not None and len(encode(partitioning)) > PARTITIONING_BYTES_MAX:
+        partitioning = None
+    _save_share(core, home, replace(share, partitioning=partitioning), applies_unsaved=True)
+
+
+def _hide_unused_keys(core: CoalitionCore, asset: str, partitioning: Partitioning) -> Partitioning:
+    """Drop dynamic keys that have no version. They are data, such as customer IDs, that partners have never seen."""
+    dimensions = list(partitioning.dimensions)
+    for index, dimension in enumerate(dimensions):
+        if not dimension.is_dynamic:
+            continue
+        heads = core.store.heads(asset, coalition=core.coalition)
+        keys = (head.partition.split(KEY_SEPARATOR, len(dimensions) - 1) for head in heads)
+        used = {parts[index] for parts in keys if len(parts) == len(dimensions)}
+        dimensions[index] = msgspec.structs.replace(
+            dimension, keys=tuple(key for key in dimension.keys if key in used)
+        )
+    return Partitioning(tuple(dimensions))
 
 
 def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:

@@ -31,6 +31,8 @@ export async function uses(rest) {
       fetches.length ? el("h2", {}, "Tables that partners fetched") : null,
       list(fetches.map(copied), { id: "fetches" }),
       more(said.copies_more),
+      said.onward.length ? el("h2", {}, "Derived data that was passed on") : null,
+      list(said.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "every member" : each.to}, last `, time(each.last)]), { id: "onward" }),
       said.looks.length ? el("h2", {}, "People who viewed its rows") : null,
       list(said.looks.map((look) => [subject(look.who), ` looked at version ${look.generation}`, look.partition ? [" of the partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: "looks" }),
       more(said.looks_more),

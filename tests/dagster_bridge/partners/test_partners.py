@@ -16,7 +16,6 @@ from comity.node.client.forms import GovernanceForm, PartnerAsset, ReadForm, Ter
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from comity.steps.storage.exchange.bucket import BucketExchange
-from comity.steps.storage.port import FileError
 from dagster_runs import failure
 from fake_node import MEMBER, FakeNode, execute, fake_home
 from s3_server import bucket, s3_server
@@ -125,8 +124,9 @@ def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
         (spec,) = partner_assets(node.home, **given)
         assert spec.key.path[-1] == "released"
     assert partner_assets(node.home, **given) == [spec]
-    with fake_home() as other, pytest.raises(FileError, match="study cannot be listed"):
-        partner_assets(other, client=NodeClient.of_home(node.home), **given)
+    with fake_home() as other:
+        uncached = partner_assets(other, client=NodeClient.of_home(node.home), **given)
+    assert spec.key in [listed.key for listed in uncached]
 
 
 def test_published_partitions_that_the_node_does_not_know_are_shown_to_it(

@@ -1,0 +1,99 @@
+"""Ensures that each partner asset that a project uses is defined exactly once, so that the project always loads.
+
+What `partner_assets` lists depends on the partners. Without this module, an asset that disappears from the list, or
+that appears next to the project's own declaration, would make Dagster reject the whole code location.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SHARED
+from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, place_asset_filter
+from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING
+
+UNAVAILABLE: Final = "comity/unavailable"
+"""On a partner's asset: why steps could not read it, or one of its partitions, when the definitions were loaded."""
+_NOT_LISTED: Final = (
+    "partner_assets() did not list it. Check the key, and that its writer has shared and materialized it"
+)
+_LISTED_MARKER: Final = "comity/actuation"
+
+log = logging.getLogger("comity.dagster_bridge")
+
+
+def complete_partner_assets(definitions: dg.Definitions) -> list[Any] | None:
+    """Return the project's assets with duplicates merged and stand-ins added, or None if nothing has to change."""
+    assets: list[Any] = [*(definitions.assets or ())]
+    listed = {asset.key: asset for asset in assets if _is_listed(asset)}
+    merged = {
+        asset.key: _merge_specs(asset, listed[asset.key])
+        for asset in assets
+        if isinstance(asset, dg.AssetSpec) and asset.key in listed and not _is_listed(asset)
+    }
+    stand_ins = [_build_stand_in(key) for key in sorted(set(find_undefined_inputs(definitions)))]
+    if not merged and not stand_ins:
+        return None
+    place_asset_filter(_drop_redundant_stand_ins)
+    others = (asset for asset in assets if not (isinstance(asset, dg.AssetSpec) and asset.key in merged))
+    return [*others, *merged.values(), *stand_ins]
+
+
+def find_undefined_inputs(definitions: dg.Definitions) -> Iterator[dg.AssetKey]:
+    """Find the loaded inputs whose keys begin with a domain and that nothing defines."""
+    assets_defs = list(assets_defs_of(definitions))
+    defined = set(_list_keys((*(definitions.assets or ()), *assets_defs)))
+    for assets in assets_defs:
+        for name, key in assets.node_keys_by_input_name.items():
+            if key in defined or len(key.path) == 1 or "." not in key.path[0]:
+                continue
+            if not assets.node_def.input_def_named(name).dagster_type.is_nothing:
+                yield key
+
+
+def _list_keys(assets: Iterable[object]) -> Iterator[dg.AssetKey]:
+    for asset in assets:
+        if isinstance(asset, dg.AssetsDefinition):
+            yield from asset.keys
+        elif isinstance(asset, (dg.AssetSpec, dg.SourceAsset)):
+            yield asset.key
+
+
+def _drop_redundant_stand_ins(assets: Sequence[Any]) -> list[Any]:
+    """Remove the stand-ins for assets that were merged into the definitions after `govern`."""
+    others = [asset for asset in assets if not _is_stand_in(asset)]
+    defined = set(_list_keys(others))
+    needed = {asset.key: asset for asset in assets if _is_stand_in(asset) and asset.key not in defined}
+    for key in needed:
+        log.warning("Comity added a stand-in for %s, because %s.", key.to_user_string(), _NOT_LISTED)
+    return [*others, *needed.values()]
+
+
+def _is_stand_in(asset: object) -> bool:
+    return isinstance(asset, dg.AssetSpec) and UNAVAILABLE in asset.metadata and not _is_listed(asset)
+
+
+def _is_listed(asset: object) -> bool:
+    return isinstance(asset, dg.AssetSpec) and {ASSET_KEY, _LISTED_MARKER} <= asset.metadata.keys()
+
+
+def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
+    """Combine the project's declaration with the listed provenance. The declaration wins."""
+    metadata = {**listed.metadata, **declared.metadata}
+    if declared.partitions_def is not None:
+        metadata.pop(PARTITIONING, None)
+    return declared.replace_attributes(
+        metadata=metadata,
+        partitions_def=declared.partitions_def or listed.partitions_def,
+        group_name=declared.group_name or listed.group_name,
+    )
+
+
+def _build_stand_in(key: dg.AssetKey) -> dg.AssetSpec:
+    # `SHARED` sends a read to the writer's node, which reports the actual reason, instead of to a local store.
+    metadata = {ASSET_KEY: "/".join(key.path), SHARED: True, UNAVAILABLE: _NOT_LISTED}
+    return dg.AssetSpec(key, group_name="partners", metadata=metadata)

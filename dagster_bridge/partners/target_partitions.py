@@ -1,0 +1,88 @@
+"""Maps the partitions of a partner's asset to those of a sensor's target, such as days to months."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.asset_facts import name_of
+from comity.dagster_bridge.dagster_facts.partner_mappings import has_unknown_partitioning
+from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED
+
+
+def map_to_target(job: dg.JobDefinition, asset: str, versions: Mapping[str, str]) -> dict[str, str]:
+    """Return the versions that each partition of a job would read, omitting partitions whose inputs are incomplete.
+
+    Args:
+        versions: the newest version of each partition of `asset`. They are returned unchanged if no mapping applies.
+    """
+    graph = job.asset_layer.asset_graph
+    readers = [
+        dict(_find_complete_partitions(job, child, parent, versions))
+        for child in sorted(job.asset_layer.executable_asset_keys)
+        for parent in graph.get(child).parent_keys
+        if name_of(graph, parent) == asset
+    ]
+    if not readers:
+        return dict(versions)
+    mapped: dict[str, str] = {}
+    for partition in {partition for reader in readers for partition in reader}:
+        inputs = [reader.get(partition, reader.get("", [])) for reader in readers]
+        if all(inputs):
+            mapped[partition] = " ".join(sorted({versions[key] for keys in inputs for key in keys}))
+    return mapped
+
+
+def _find_complete_partitions(
+    job: dg.JobDefinition, child: dg.AssetKey, parent: dg.AssetKey, versions: Mapping[str, str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield each partition of `child` that can run, with the partitions of `parent` that it reads."""
+    graph = job.asset_layer.asset_graph
+    upstream, downstream = graph.get(parent).partitions_def, graph.get(child).partitions_def
+    mapping = graph.get_partition_mapping(child, parent)
+    if downstream is None and isinstance(mapping, dg.AllPartitionMapping):
+        # The definitions may be older than the newest keys. The run loads them again.
+        expected = upstream.get_partition_keys() if upstream is not None else ()
+        if _allows_missing(job, child, parent) or versions.keys() >= set(expected):
+            yield "", list(versions)
+        return
+    if (
+        upstream is None
+        or has_unknown_partitioning(graph, parent)
+        or isinstance(mapping, dg.IdentityPartitionMapping)
+    ):
+        yield from _match_keys(downstream, versions)
+        return
+    candidates: Iterable[str] = [""]
+    if downstream is not None:
+        existing = upstream.subset_with_partition_keys(
+            list(filter(upstream.has_partition_key, filter(None, versions)))
+        )
+        candidates = mapping.get_downstream_partitions_for_partitions(
+            existing, upstream, downstream
+        ).get_partition_keys()
+    for partition in candidates:
+        mapped = graph.get_parent_partition_keys_for_child(partition or None, parent, child)
+        needed = list(mapped.partitions_subset.get_partition_keys())
+        present = [key for key in needed if key in versions]
+        is_complete = len(present) == len(needed) or _allows_missing(job, child, parent)
+        if is_complete and mapped.required_but_nonexistent_subset.is_empty:
+            yield str(partition), present
+
+
+def _match_keys(
+    downstream: dg.PartitionsDefinition[Any] | None, versions: Mapping[str, str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Match partitions by key. Requesting a key that the target lacks would fail the whole tick."""
+    if downstream is None:
+        yield "", list(versions)
+        return
+    yield from ((key, [key]) for key in versions if not key or downstream.has_partition_key(key))
+
+
+def _allows_missing(job: dg.JobDefinition, child: dg.AssetKey, parent: dg.AssetKey) -> bool:
+    assets = job.asset_layer.get(child).assets_def
+    names = (name for name, key in assets.node_keys_by_input_name.items() if key == parent)
+    return any(assets.node_def.input_def_named(name).metadata.get(MISSING_ALLOWED) for name in names)

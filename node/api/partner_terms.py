@@ -1,0 +1,139 @@
+"""Keeps this node's copy of partners' share terms up to date: recipient lists, partitionings, and stopped shares.
+
+Spec: docs/spec/sharing.md section 3.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from comity.node.core.core import CoalitionCore
+from comity.node.core.partner_listings import PartnerListing
+from comity.node.core.service import Service
+from comity.node.home.home import Home
+from comity.node.home.share_notes import shared_by_partners, write_partner_shares
+from comity.protocol.errors import ConfigError, DecodeError, StoreError
+from comity.protocol.exchange.frames import (
+    AskSharesFrame,
+    ProblemFrame,
+    SharedSlot,
+    SharesFrame,
+    ShareTerms,
+    decode_answer,
+    encode_frame,
+)
+from comity.protocol.writing.identifiers import member_of
+
+POLL_INTERVAL_S: Final = 3.0
+"""The same as for governance records. An unchanged listing costs one short request and response."""
+PAGE_TIMEOUT_S: Final = 10.0
+PAGES_MAX: Final = 16
+"""The most pages that are read from one node, which is enough for 16,000 shares."""
+
+log = structlog.get_logger("comity.node")
+
+
+class TermsFetcher:
+    """Fetches and stores the share terms of partners' nodes, in all coalitions."""
+
+    def __init__(self) -> None:
+        self._locks: defaultdict[tuple[Service, str], trio.Lock] = defaultdict(trio.Lock)
+        self._last_permits: dict[tuple[Service, str], bytes | None] = {}
+        self._older_releases: dict[tuple[Service, str], str] = {}
+        """The versions of nodes that send no terms. They list all partitions instead, so they are not polled."""
+
+    async def refresh(self, service: Service, home: Home, node: str, permit: bytes | None = None) -> bool:
+        """Fetch a node's terms, and return whether they are now on disk. With a permit, do so once per transfer."""
+        peer = service, node
+        if permit is not None and self._last_permits.get(peer) == permit:
+            return True
+        # Without the lock, a late response could overwrite a newer one.
+        async with self._locks[peer]:
+            version = service.core.node_versions.get(node, "")
+            known = service.core.partner_shares.by_node.get(node, PartnerListing())
+            listing = await _fetch_listing(service, node, known)
+            if listing is None:
+                return False
+            try:
+                await service.call(_store_listing, service.core, home, node, listing)
+            except ConfigError as exc:
+                log.warning("shares_unusable", detail=str(exc))
+                return False
+        if listing.revision is None:
+            self._older_releases[peer] = version
+        if permit is not None:
+            self._last_permits[peer] = permit
+        return True
+
+    async def poll(self, list_services: Callable[[], Mapping[Home, Service]]) -> None:
+        """Refresh the terms of all connected nodes until canceled. A slow node does not delay the others."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                for home, service in list_services().items():
+                    for node in service.connected_nodes():
+                        nursery.start_soon(self._poll_node, service, home, node)
+                await trio.sleep(POLL_INTERVAL_S)
+
+    async def _poll_node(self, service: Service, home: Home, node: str) -> None:
+        is_older = self._older_releases.get((service, node)) == service.core.node_versions.get(node, "")
+        if is_older or self._locks[service, node].locked():
+            return
+        # After a store failure, the service restarts the node without that coalition.
+        with suppress(StoreError):
+            await service.unharmed(node, partial(self.refresh, service, home, node))
+
+
+async def _fetch_listing(service: Service, node: str, known: PartnerListing) -> PartnerListing | None:
+    """Return a node's complete listing, or None if it does not respond. Older releases have an empty listing."""
+    terms: list[ShareTerms] = []
+    revision = None
+    for _ in range(PAGES_MAX):
+        after = SharedSlot(terms[-1].asset) if terms else None
+        request = AskSharesFrame(after, wants_terms=True, revision=None if terms else known.revision)
+        try:
+            page = decode_answer(await service.ask_peer(node, encode_frame(request), PAGE_TIMEOUT_S) or b"")
+        except DecodeError:
+            return None
+        if isinstance(page, ProblemFrame) and page.code == "frame_wrong":
+            page = SharesFrame()
+        if not isinstance(page, SharesFrame):
+            return None
+        if not terms and page.revision == known.revision:
+            return known
+        # If the terms change between two pages, the first page's revision causes another refresh.
+        revision = revision or page.revision
+        terms += page.terms
+        if not page.has_more:
+            return PartnerListing(revision, terms)
+    return None
+
+
+def _store_listing(core: CoalitionCore, home: Home, node: str, listing: PartnerListing) -> None:
+    """Save a listing. An asset that is no longer listed keeps its restriction, because its writer may have lost it."""
+    known, restores = core.partner_shares.by_node.get(node), len(core.restored.read())
+    if listing is known and listing.restores == restores:
+        return
+    by_asset = {
+        terms.asset: msgspec.structs.replace(terms, is_shared=False, recipients=())
+        for terms in (known.terms if known is not None else ())
+    }
+    for terms in listing.terms:
+        if core.holdings.epoch.writer_of(terms.asset) != member_of(node):
+            continue
+        # The reader's asset graph keeps its partitions after a share stops.
+        described = terms if terms.is_shared else by_asset.get(terms.asset, terms)
+        by_asset[terms.asset] = msgspec.structs.replace(terms, partitioning=described.partitioning)
+    merged = PartnerListing(listing.revision, list(by_asset.values()), restores)
+    shares = replace(core.partner_shares, by_node={**core.partner_shares.by_node, node: merged})
+    write_partner_shares(home, shares)
+    core.partner_shares = shares
+    shared_by_partners(home, (terms.asset for terms in merged.terms if terms.is_shared))

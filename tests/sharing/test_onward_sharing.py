@@ -1,0 +1,225 @@
+"""Data from `comity share --to` reaches other members only with its owner's consent."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pandas as pd
+import pytest
+
+import comity
+from comity.node.client.governance_forms import ReleaseForm
+from scripted import copy, files, make
+from sealed_study import CLEAR, MARKER, RELEASED, SEALED, table
+from shared_study import shared_study
+from studies import EAST, INSTITUTE, NORTH, SOUTH, backup, eventually, policy, prune, restore
+
+pytestmark = pytest.mark.slow_file
+
+FORWARDED = f"{INSTITUTE}/released"
+
+
+def start(here, text=CLEAR, *others, **options):
+    south = here.member(SOUTH)
+    study = shared_study(here, text, "", south, *others, **options)
+    study.institute.comity("share", "released")
+    return study, south
+
+
+def forward(study, **options):
+    """Copy the clinic's table into the institute's export, through an intermediate table."""
+    copy(RELEASED, "staging", **study.of(study.institute, **options))
+    return copy("staging", "released", **study.of(study.institute, **options)).versions[0].record
+
+
+def try_read(study, member, asset=FORWARDED):
+    """Return an empty string if the member gets the rows, or else the error."""
+    try:
+        copy(asset, "released" if member.name != NORTH else "returned", **study.of(member))
+    except comity.ReadRefused as error:
+        return str(error)
+    return ""
+
+
+def list_obstacles(study, version, member=SOUTH):
+    return [cause.message for cause in study.institute.bridge.releasable(ReleaseForm(version, member)).causes]
+
+
+@pytest.mark.parametrize(
+    "text", [pytest.param(CLEAR, marks=pytest.mark.quick), SEALED], ids=["clear", "sealed"]
+)
+def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here, monkeypatch, text):
+    # The list must arrive with the rows, and not only with the next poll.
+    monkeypatch.setattr("comity.node.api.partner_terms.POLL_INTERVAL_S", 3_600)
+    study, south = start(here, text)
+    for member in (study.north, study.institute, south) if text == SEALED else ():
+        backup(member)
+    study.release()
+    version = forward(study)
+    (command,) = re.findall(r"`comity (release approve .*?)`", try_read(study, south))
+    assert try_read(study, study.north) == ""
+    assert study.north.comity("uses", "released")["onward"] == []
+
+    study.north.comity(*shlex.split(command))
+    eventually(lambda: not list_obstacles(study, version))
+    assert try_read(study, south) == ""
+    (delivery,) = eventually(lambda: study.north.comity("uses", "released")["onward"])
+    assert (delivery["asset"], delivery["to"], delivery["versions"]) == (FORWARDED, SOUTH, 1)
+    assert f"{INSTITUTE} passed derived data on to {SOUTH}" in study.north.says("uses", "released")
+
+
+@pytest.mark.parametrize("waived", ["staging", "released"])
+def test_waiver_lifts_the_restriction(here, waived):
+    study, south = start(here)
+    study.release()
+    study.north.comity("waive", "--asset", f"{INSTITUTE}/{waived}")
+    eventually(lambda: study.institute.comity("transition", "list"))
+    forward(study)
+    assert try_read(study, south) == ""
+
+
+def test_restriction_follows_the_owners_current_list(here):
+    study, _ = start(here)
+    study.release()
+    version = forward(study)
+    for options, is_blocked in (
+        (("--to", SOUTH), False),
+        (("--to", SOUTH, "--stop"), True),
+        (("--stop",), True),
+        ((), False),
+    ):
+        study.north.comity("share", "released", *options)
+        study.institute.bridge.partner_assets()
+        assert bool(list_obstacles(study, version)) == is_blocked
+
+
+def test_unrelated_data_and_the_owners_open_shares_are_not_restricted(here):
+    study, south = start(here)
+    study.release()
+    forward(study)
+    make("released", table(), **study.of(study.institute))
+    assert try_read(study, south) == ""
+    study.north.comity("share", "summary")
+    copy("released", "summary", **study.of(study.north))
+    copy(f"{NORTH}/summary", "released", **study.of(study.institute))
+    assert try_read(study, south) == ""
+
+
+def test_share_from_an_earlier_release_is_unchanged(here):
+    study, south = start(here, shares=False)
+    (study.north.home / "shares.json").write_text(
+        f'[{{"asset":"{RELEASED}","to":["{INSTITUTE}"],"since":1}}]'
+    )
+    here.restart(study.north)
+    for member in (study.north, study.institute, south):
+        here.until_all(member, "study")
+    study.release()
+    forward(study)
+    assert try_read(study, south) == ""
+
+
+def test_approval_for_one_member_does_not_let_it_forward_again(here):
+    east = here.member(EAST)
+    study, south = start(here, CLEAR, east)
+    study.release()
+    version = forward(study)
+    study.north.comity("release", "approve", FORWARDED, "--to", SOUTH)
+    eventually(lambda: not list_obstacles(study, version))
+    south.comity("share", "released")
+    south.bridge.partner_assets()
+    assert try_read(study, south) == ""
+    assert f"{NORTH} must first run" in try_read(study, east, f"{SOUTH}/released")
+
+
+def test_common_exchange_gets_no_copy(here, tmp_path):
+    study, _ = start(here)
+    study.release()
+    copy(RELEASED, "staging", **study.of(study.institute))
+    store = comity.Files(study.institute.home / "data", exchange=tmp_path / "exchange", publish=["released"])
+    version = copy("staging", "released", **study.of(study.institute, store=store)).versions[0].record
+    assert not [name for name, data in files(tmp_path).items() if MARKER.encode() in data]
+    assert f"--to {SOUTH}" in list_obstacles(study, version, "*")[0]
+
+
+def test_member_of_another_coalition_is_excluded_and_learns_no_owner(here):
+    study, east = shared_study(here), here.member(EAST)
+    other = here.found(
+        "other", [study.institute, east], policy({f"{INSTITUTE}/released": "health", f"{EAST}/**": "health"})
+    )
+    study.north.comity("transition", "publish", "--type", "cross", "--to", other, "--asset", FORWARDED)
+    eventually(lambda: study.institute.comity("transition", "list", "--coalition", "study"))
+    study.institute.comity("share", "released", "--to", EAST)
+    study.release()
+    version = forward(study)
+    refusal = try_read(study, east)
+    assert "holds it back" in refusal
+    assert NORTH not in refusal
+    assert "--to '*' --coalition study" in list_obstacles(study, version, EAST)[0]
+
+
+def test_restriction_survives_pruning_and_a_restart_while_the_owner_is_offline(here):
+    study, _ = start(here)
+    for number in range(3):
+        study.release(number)
+        version = forward(study)
+    study.north.stop()
+    prune(here, study.institute)
+    assert f"{NORTH} must first run" in list_obstacles(study, version)[0]
+
+
+@pytest.mark.parametrize("loss", ["restore", "damage"])
+def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
+    study, _ = start(here, shares=False)
+    study.north.comity("share", "released")
+    study.release()
+    version = forward(study)
+    saved = backup(study.institute)
+    study.north.comity("share", "released", "--stop", "--to", SOUTH)
+    study.north.stop()
+    if loss == "restore":
+        restore(here, study.institute, saved)
+    else:
+        study.institute.stop()
+        (study.institute.home / "partner-shares.json").write_text("{")
+        here.start(study.institute)
+    assert "recipient lists this node lost" in list_obstacles(study, version)[0]
+    here.start(study.north)
+    eventually(lambda: "must first run" in list_obstacles(study, version)[0])
+
+
+def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
+    study = shared_study(here, shares=False)
+    study.institute.bridge.partner_assets()
+    note = study.institute.home / "partner-shares.json"
+    note.unlink()
+    note.mkdir()
+    study.north.comity("share", "released", "--to", INSTITUTE)
+    study.release()
+    with pytest.raises(comity.ReadRefused, match="could not be fetched and stored"):
+        study.read(wait_max_s=2.0)
+
+
+def test_terms_arrive_in_pages(here, monkeypatch):
+    monkeypatch.setattr("comity.node.core.share_listing.PARTITIONING_BYTES_MAX", 1)
+    study = shared_study(here)
+    for name in "abc":
+        study.north.comity("share", name)
+    study.institute.bridge.partner_assets()
+    assert study.institute.says("share").count("is shared with you") == 4
+
+
+def test_wide_table_is_abbreviated(here):
+    study = shared_study(here)
+    study.release(pd.DataFrame({f"c{number}": [1] for number in range(200)}))
+    assert "c19 and 180 more" in study.north.says("share")
+    assert len(study.north.comity("share")[0]["columns"]) == 200
+
+
+@pytest.mark.parametrize(
+    ("release", "warning"), [("0.4.0", "cannot fetch"), ("0.5.0", "ignores the recipient list")]
+)
+def test_share_warns_about_older_recipients(here, monkeypatch, release, warning):
+    monkeypatch.setattr("comity.node.core.pulling.__version__", release)
+    study = shared_study(here)
+    assert eventually(lambda: warning in study.north.says("share"))

@@ -1,0 +1,102 @@
+"""Whatever happens at a partner, the reader's definitions load, and only the steps that read its asset fail."""
+
+from __future__ import annotations
+
+import dagster as dg
+import pandas as pd
+import pytest
+
+from comity.dagster_bridge import govern, partner_assets
+from comity.node.client import CheckForm
+from dagster_runs import failure
+from sealed_study import CLEAR, RELEASED, table
+from shared_study import shared_study
+from studies import EAST, NORTH, SOUTH, eventually
+
+pytestmark = pytest.mark.slow_file
+
+
+def load_uncached(study):
+    (study.institute.home / "partner-assets.json").unlink(missing_ok=True)
+    return partner_assets(study.institute.home)
+
+
+def run_project(study):
+    """Run the reader's project, check that its unrelated asset succeeds, and return why the other one failed."""
+
+    @dg.asset(ins={"rows": dg.AssetIn([NORTH, "released"])})
+    def pooled(rows: pd.DataFrame) -> pd.DataFrame:
+        return rows
+
+    @dg.asset
+    def payroll() -> pd.DataFrame:
+        return table()
+
+    home = study.institute.home
+    project = dg.Definitions(assets=[*load_uncached(study), pooled, payroll])
+    definitions = govern(project, home=home, code_root=home, wait_max_s=3.0)
+    dg.Definitions.validate_loadable(definitions)
+    result = definitions.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+    assert result.is_node_success("payroll")
+    return failure(result, "pooled")[0]
+
+
+def wait_until_unavailable(study):
+    return eventually(lambda: load_uncached(study)[0].metadata.get("comity/unavailable"))
+
+
+@pytest.mark.quick
+def test_failed_check(here):
+    study = shared_study(here)
+    study.north.bridge.check(CheckForm("released", study.release(), "positive", passed=False))
+    assert "observation_failed" in wait_until_unavailable(study)
+    assert "positive" in run_project(study)
+    assert study.institute.bridge.partner_assets() == []
+
+
+def test_invalidation(here):
+    study = shared_study(here)
+    study.north.comity("invalidate", study.release(), "--check", "wrong")
+    assert wait_until_unavailable(study)
+    assert "quarantine" in run_project(study)
+
+
+def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
+    study = shared_study(here)
+    study.release()
+    eventually(lambda: f"{RELEASED} is shared with you" in study.institute.says("share"))
+    study.north.comity("share", "released", "--stop")
+    assert "stopped sharing" in wait_until_unavailable(study)
+    assert "stopped sharing" in caplog.text
+    assert f"{RELEASED} is no longer shared with you" in study.institute.says("share")
+    assert "does not share" in run_project(study)
+
+
+def test_asset_that_was_never_listed_gets_a_stand_in(here, caplog):
+    assert "have the writer materialize it" in run_project(shared_study(here))
+    assert f"stand-in for {RELEASED}" in caplog.text
+
+
+def test_stand_in_yields_to_an_asset_that_is_merged_in_later(tmp_path):
+    reader = dg.asset(name="pooled", ins={"rows": dg.AssetIn([NORTH, "released"])})(lambda rows: rows)
+    governed = govern(dg.Definitions(assets=[reader]), home=tmp_path, code_root=tmp_path)
+    later = dg.AssetSpec([NORTH, "released"], description="merged later")
+    merged = dg.Definitions.merge(governed, dg.Definitions(assets=[later]))
+    assert merged.resolve_asset_graph().get(later.key).description == "merged later"
+
+
+def test_outage_and_dismissal(here):
+    others = [here.member(SOUTH), here.member(EAST)]
+    study, draft = shared_study(here, CLEAR, "", *others), here.place / "next.toml"
+    study.release()
+    load_uncached(study)
+    study.north.stop()
+    assert "deferred" in run_project(study)
+
+    study.institute.comity("coalition", "dismiss", NORTH, "--out", draft)
+    for member in others:
+        member.comity("coalition", "sign", draft)
+    for member in (study.institute, *others):
+        member.comity("coalition", "join", draft)
+    assert "no longer a member" in wait_until_unavailable(study)
+    assert "XXX" in run_project(study)
