@@ -485,7 +485,7 @@ def place_step_gates(stores: Stores) -> None:
 def place_mapping_gate() -> None:
     """Let a step's gate check the partition mappings before Dagster applies them."""
 
-    @_around(StepExecutionContext, MAPPING)
+    @around(StepExecutionContext, MAPPING)
     def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
         if (gate := gate_of(context.op_def)) is not None:
             gate.check_mappings(context)

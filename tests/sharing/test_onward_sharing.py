@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 
 import comity
+import pooling
 from comity.node.client.governance_forms import ReleaseForm
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, table
@@ -140,6 +141,31 @@ def test_common_exchange_gets_no_copy(here, tmp_path):
     version = copy("staging", "released", **study.of(study.institute, store=store)).versions[0].record
     assert not [name for name, data in files(tmp_path).items() if MARKER.encode() in data]
     assert f"--to {SOUTH}" in list_obstacles(study, version, "*")[0]
+
+
+def test_rows_appended_by_an_earlier_run_stay_restricted(here):
+    study, south = start(here)
+    study.release()
+    batches = []
+    history = comity.Asset(
+        "history", save=batches.append, load=lambda: pd.concat(batches or [table()[:0]], ignore_index=True)
+    )
+    copy(RELEASED, history, **study.of(study.institute))
+    make(history, table(2), **study.of(study.institute))
+    copy(history, "released", **study.of(study.institute))
+    assert f"{NORTH} must first run" in try_read(study, south)
+
+
+def test_excluded_member_gets_no_pooled_answer(here):
+    study, south = start(here, CLEAR + pooling.TERMS.format("visits"))
+    study.release(pooling.visits(cardiology=40))
+    copy(RELEASED, "staging", **study.of(study.institute))
+    pooling.offer(study.institute, south, "visits", study.institute.home / "data/staging.parquet")
+    response = south.says("pool", pooling.TOTAL.format("visits"), "--wait", 1, status=None)
+    (question,) = re.findall(r"question (\w+) has no result", response)
+    eventually(
+        lambda: f"{NORTH} must first run" in study.institute.says("offer", "--show", question, status=None)
+    )
 
 
 def test_member_of_another_coalition_is_excluded_and_learns_no_owner(here):

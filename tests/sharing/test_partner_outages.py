@@ -94,9 +94,9 @@ def test_outage_and_dismissal(here):
     assert "deferred" in run_project(study)
 
     study.institute.comity("coalition", "dismiss", NORTH, "--out", draft)
-    for member in others:
+    for member in (study.north, *others):
         member.comity("coalition", "sign", draft)
     for member in (study.institute, *others):
         member.comity("coalition", "join", draft)
     assert "no longer a member" in wait_until_unavailable(study)
-    assert "XXX" in run_project(study)
+    assert f"{NORTH} as a member again" in run_project(study)

@@ -429,6 +429,13 @@ class Operations:
         until_known(at.json("transition", "withdraw", agreed, member="institute")["record"])
         self.oracle.expect(not arrives(), "data leave after their owner has withdrawn", "a joint table")
         until_known(at.json(*agreeing, "--days", 30, member="institute")["record"])
+        # The institute now restricts its table to the clinic, so the ministry also needs an approval.
+        at.comity("share", "up/source", "--to", OWN, member="institute")
+        eventually(lambda: "restricted to" in at.comity("share").output)
+        self.oracle.expect(not arrives(), "data reaches an excluded member", "a joint table")
+        until_known(
+            at.json("release", "approve", f"{OWN}/up/joint", "--to", "*", member="institute")["record"]
+        )
         self.oracle.expect(arrives(), "a copy is not retried", "a joint table")
         self.done["withdraw crossing"] += 1
 
