@@ -143,7 +143,7 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
         f"the proof omits {', '.join(omitted)}: every site that was asked must have an answer or be listed as missing",
     )
     _require(
-        inputs == records.find_permitted_inputs(version.body),
+        inputs == set(records.find_permitted_inputs(version.body)),
         "the result's permit covers other answers than the proof contains",
     )
     answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}

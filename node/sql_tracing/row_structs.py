@@ -69,7 +69,9 @@ def _include_wrappers(node: Any) -> Any:
 
 def _find_field(value: Any) -> str:
     """Return the field that `value.field` or `value['field']` reads, or an empty string."""
-    access = value.parent if value.arg_key == "this" else None
+    if value.arg_key != "this":
+        return ""
+    access = value.parent
     if isinstance(access, exp.Dot) and isinstance(access.expression, exp.Identifier):
         return str(access.expression.name)
     if isinstance(access, exp.Bracket) and len(access.expressions) == 1 and access.expressions[0].is_string:
