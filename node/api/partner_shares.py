@@ -16,6 +16,7 @@ from comity.node.core.partner_listings import index_terms
 from comity.node.core.service import Service
 from comity.node.facts.published_assets import PARTNER_SLOTS_MAX
 from comity.node.home.share_notes import shared_by_partners
+from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     AskSharesFrame,
@@ -25,6 +26,8 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import SHARED_SLOTS_MAX
+from comity.protocol.writing.body_decoding import decoded
+from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import PRODUCTION, member_of
 
 PAGE_S: Final = 3.0
@@ -92,12 +95,22 @@ async def _find_unfetched(service: Service, slots: list[SharedSlot]) -> list[Sha
 
 def _held_with_versions(core: CoalitionCore, ids: list[bytes]) -> set[bytes]:
     """The held ones of some records. The record of a copy can arrive without its version, and does not count then."""
-    records = list(core.store.get(ids))
+    records = [record for record in core.store.get(ids) if not _lacks_head(core, record)]
     versions = {record.id: record.header.subject for record in records if record.header.kind == "observation"}
-    held = core.store.holds([version for subject in versions.values() for version in subject])
+    copied = core.store.get([version for subject in versions.values() for version in subject])
+    held = {record.id for record in copied if not _lacks_head(core, record)}
     return {
         record.id for record in records if all(version in held for version in versions.get(record.id, ()))
     }
+
+
+def _lacks_head(core: CoalitionCore, record: SignedRecord) -> bool:
+    """Detect a version that arrived with another member's vote request, and so is stored but not listed."""
+    version = decoded(record, Actuation)
+    if version is None:
+        return False
+    heads = core.store.heads(version.body.asset, version.body.partition, coalition=core.coalition)
+    return all(head.generation < version.body.generation for head in heads)
 
 
 async def _listed_by(service: Service, name: str) -> list[SharedSlot]:

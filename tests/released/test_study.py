@@ -472,6 +472,11 @@ def check_shares(study: Study) -> None:
     institute = study.pipeline("institute")
     assert institute.run("survival", "all_days").success
     assert institute.names["READ"] == fetched
+    # The practice first received one of these partitions with the institute's vote request.
+    practice = study.pipeline("practice")
+    assert practice.run("all_days").success
+    assert practice.names["READ"] == {"all_days": fetched["all_days"]}
+
     asset, home = "clinic.example/partner_export", study.folder / "practice"
     with (
         pytest.raises(ComityError, match="share"),
