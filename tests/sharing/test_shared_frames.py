@@ -1,11 +1,18 @@
 """A partner reads a shared data frame with its original index, labels, and types."""
 
+from itertools import product
+
+import dagster as dg
 import pandas as pd
 import pytest
 
 import comity
+from comity.dagster_bridge import GovernedFilesIOManager
+from comity.node.coalition.rule_lines import PERSONAL_RULE
+from dagster_runs import failure, materialize
 from frame_cases import FRAMES, STAYS, assert_same
 from shared_study import shared_study
+from studies import policy
 
 
 @pytest.mark.slow
@@ -28,3 +35,20 @@ def test_frames_arrive_unchanged(here, tmp_path):
         assert_same(study.read(), FRAMES[name])
     study.release(FRAMES["groupby"], own_store)
     assert_same(study.read(), FRAMES["groupby"].reset_index())
+
+
+@pytest.mark.slow
+def test_dagster_shares_an_export_without_its_withheld_index_level(here, tmp_path):
+    entries = {"*/released": 'outgoing\nkeep = ["*"]', "*/**": "open"}
+    study = shared_study(here, policy(entries, more='[column_classes]\npersonal = ["sex"]\n'), PERSONAL_RULE)
+    by_sex = STAYS.pivot_table("cost", ["sex", pd.qcut(STAYS.days, 2)], "year", observed=True)
+    cases = [(by_sex, by_sex.droplevel("sex").rename_axis(columns=None)), (FRAMES["describe"],) * 2]
+    managers = [
+        GovernedFilesIOManager(base=str(tmp_path / "files")),
+        dg.FilesystemIOManager(base_dir=str(tmp_path / "own")),
+    ]
+    for manager, (frame, expected) in product(managers, cases):
+        released = dg.asset(name="released")(lambda: frame)  # noqa: B023
+        result = materialize(study.north, released, wait_max_s=5.0, resources={"io_manager": manager})
+        assert result.success, failure(result, "released")
+        assert_same(study.read(), expected)

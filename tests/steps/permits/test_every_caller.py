@@ -311,8 +311,7 @@ def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Pat
     assert {each.cause.code for each in found.values()} == {"column_not_restrictable"}
     frame = pd.DataFrame({"id": ["a"], "email": ["e"]}).set_index("email")
     assert restricted(frame, permit("id"), keeps_class=True).value.to_dict() == {"id": {0: "a"}}
-    with pytest.raises(UnwritableError, match="only columns are kept"):
-        restricted(frame, permit("id"))
+    assert restricted(frame, permit("id")).table.to_pydict() == {"id": ["a"]}
 
 
 def test_the_enum_of_a_written_table_loses_the_values_of_withheld_rows(tmp_path: Path) -> None:

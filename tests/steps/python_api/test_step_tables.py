@@ -108,11 +108,13 @@ def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, 
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
 def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
     asset = placed("released", place)
+    with (
+        pytest.raises(comity.WriteRefused, match="index"),
+        comity.step(inputs=["patients"], outputs=[asset]) as step,
+    ):
+        step.write("released", step.read("patients").set_index("name").rename_axis(None))
     with comity.step(inputs=["patients"], outputs=[asset]) as step:
-        table = step.read("patients")
-        for index in (table.set_index("name"), table.set_index("name").rename_axis(None)):
-            with pytest.raises(comity.WriteRefused, match="index"):
-                step.write("released", index)
+        table = step.read("patients").set_index("name")
         table.attrs["names"] = NAMES
         step.write("released", table)
     assert not (asset.load() if asset.load else read(asset)).attrs
