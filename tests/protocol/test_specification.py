@@ -58,6 +58,7 @@ PAGES = (
     "execution",
     "accountability",
     "sealing",
+    "sharing",
     "recognition",
     "pooling",
     "proofs",

@@ -136,7 +136,6 @@ def export_and_share() -> dict[str, Any]:
         assert clinic.run("patients", "registry_export", "partner_export").success
         for day in ("2026-10-01", "2026-10-02"):
             assert clinic.run("daily_export", partition=day).success
-    time.sleep(8)  # Peers pull records every three seconds.
     shutil.copy(HERE / "definitions.py", STUDY)
     with contextlib.chdir(STUDY):
         institute = Pipeline(STUDY / "definitions.py", STUDY, "institute")
