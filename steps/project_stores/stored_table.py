@@ -128,7 +128,8 @@ def _fitted(
     names = list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else columns_in(value) or []
     levels = set(columns_in(value) or ()).difference(names)
     columns = [name for name in kept.columns if name not in levels]
-    if columns == names or not (names or has_rows):
+    # A table without rows may have no columns either, such as `[]` in a JSON file.
+    if columns == names or not kept.columns or not (names or has_rows):
         return value
     returned = [*names, *withheld]
     sources = dict(zip(columns, as_permitted(columns, returned, any_case), strict=True))

@@ -37,7 +37,21 @@ generalize = { born = "month" }
 without_flagged = ["refused"]
 min_group = { by = ["ward"], size = 2 }
 """
+
+
+class JsonFile(dg.IOManager):
+    def __init__(self, folder):
+        self.path = folder / "export.json"
+
+    def handle_output(self, context, obj):
+        obj.to_json(self.path, orient="records")
+
+    def load_input(self, context):
+        return pd.read_json(self.path)
+
+
 MANAGERS = {
+    "json": JsonFile,
     "pickle": lambda folder: dg.FilesystemIOManager(base_dir=str(folder)),
     "csv": lambda folder: GovernedFilesIOManager(base=str(folder), format="csv"),
     "duckdb": lambda folder: GovernedDuckDBIOManager(database=str(folder / "db.duckdb")),

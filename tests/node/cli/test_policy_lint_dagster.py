@@ -42,6 +42,14 @@ def test_proposal_has_one_entry_per_prefix_and_export(tmp_path, external, fallba
     assert not sign_of_leaving("marts/external/c"), "a new word must not stop a step"
 
 
+def test_large_proposal_is_summarized(tmp_path):
+    outputs = [f"external/t{number}" for number in range(110)]
+    (tmp_path / "job.py").write_text(f"with comity.step(outputs={outputs}):\n    pass\n")
+    output = comity("policy", "template", tmp_path / "comity", "--scripts", tmp_path, "--closed").output
+    assert "Proposed 110 exports" in output
+    assert len(output.splitlines()) < 12
+
+
 def test_proposal_matches_no_external_asset(tmp_path):
     written, external = ("a", "x/b", "x/y/c", "x/y/z/d", "external/e"), ("f", "x/y/g", "external/h")
     policy = propose(tmp_path, list(map(MadeTable, written)), external).policy
@@ -72,6 +80,7 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
         ("select * exclude (email) from {{ ref('people') }}", ["ward"]),
         ("select *, 1 as n from {{ ref('other') }}", ["*", "n"]),
         ("select ward, {{ more() }} from {{ ref('people') }}", ["ward", "*"]),
+        ("""{{ config(post_hook="analyze {{ this }}") }} select ward from t""", ["ward"]),
         ("select from from", ["*"]),
     ],
 )
