@@ -15,7 +15,8 @@ from comity.dagster_bridge import govern
 from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.rule_lines import PERSONAL_RULE
-from studies import NORTH, policy, studies
+from exec_runs import Bench
+from studies import INSTITUTE, NORTH, policy, studies
 from warehouse_clinic import step
 
 PEOPLE = pd.DataFrame({"email": [f"zorb{row}@mail.example" for row in range(60)], "ward": ["a", "b"] * 30})
@@ -204,3 +205,24 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     assert re.findall(r"the code of (\w+) seems to write", log) == ["leaky"]
     assert find_unclassified(log) == ["by_macro", "printer", "renamed"]
     assert (out / "listed.csv").read_text() == "ward\na\n"
+
+
+@pytest.mark.slow
+def test_an_entry_in_another_coalition_settles_an_asset(tmp_path, caplog):
+    with studies() as here:
+        project = Project(here, tmp_path)
+        shared = policy({"*/decided": "internal", "*/joint/**": "internal"})
+        here.found("study", [project.node, here.member(INSTITUTE)], shared, PERSONAL_RULE)
+        for name in ("decided", "joint/people"):
+            project.write(name)
+        assert find_unclassified(caplog.text) == ["joint/people"]
+        assert find_unclassified(project.node.says(*project.review, "--check", status=1)) == ["joint/people"]
+
+
+@pytest.mark.slow
+def test_exec_warns_about_an_unclassified_output(project):
+    bench = Bench(project.folder / "job", project.node.home)
+    output = '[outputs.made]\nasset = "renamed"\nfile = "own/made.csv"\nformat = "csv"\n'
+    bench.intent.write_text(f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n{output}')
+    bench.work.write_text("import os\nopen(os.environ['COMITY_OUTPUT_MADE'], 'w').write('email\\na\\n')")
+    assert find_unclassified(bench.run().errors) == ["renamed"]

@@ -228,6 +228,8 @@ def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, fo
             assert own.together == ("dbt" not in form)
             same = replace(own, run=asked.run, location=asked.location, wait_s=0.0, checks=[], goes_on=[])
             same = replace(same, together=asked.together)
+            # The node tracks readers when the step itself asks.
+            same = replace(same, outputs=[replace(output, has_reader=None) for output in same.outputs])
             assert asked.sources is not None
             sources = asked.sources.only(sorted(each.asset for each in asked.outputs))
             assert own.sources is not None
