@@ -61,7 +61,7 @@ _FLAG_VALUES_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class ColumnProposal:
-    decision: Literal["keep", "withhold", "undecided"]
+    decision: Literal["keep", "withhold", "plain", "undecided"]
     reason: str
     """A few words that follow the decision, such as "it is personal"."""
 

@@ -12,6 +12,7 @@ from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.releases import class_within
 from comity.node.client.export_forms import EXPORT_KINDS, OUTGOING, REVIEW, ExportKind, ExportTerms
 from comity.node.client.export_signs import sign_of_leaving
+from comity.node.client.flag_names import is_flag_name
 from comity.node.client.forms import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.returned_columns import columns_with_shape
@@ -109,6 +110,8 @@ def terms_of(permitted: PermittedClass, governance: Governance | None) -> Export
         for line in lines
         for name in (*line.export.plain, *line.export.personal)
         if all(other.exempts_from_search(name) for other in lines)
+        # The review proposes `plain` for a boolean flag, and its type could change later.
+        and not (name in line.export.plain and is_flag_name(column_as_written(name)))
     ]
     return ExportTerms(
         kind,

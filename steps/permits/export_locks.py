@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.node.client import PermittedOutput
 from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
 from comity.node.client.export_forms import ALL_WITHHELD_FIX, REVIEW
+from comity.node.client.flag_names import is_flag_name
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
 from comity.protocol.writing.spelling import AssetName, assets_as_written
@@ -84,7 +85,8 @@ def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
         )
         reasons |= dict.fromkeys(names_among(names, [listed]), why)
     if reasons:
-        raise personal_kept(reasons, permitted)
+        hint = f" For a boolean flag, `plain` is the right line, and `{REVIEW}` proposes it."
+        raise personal_kept(reasons, permitted, hint if any(map(is_flag_name, reasons)) else "")
 
 
 def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: str = "") -> UnwritableError:
@@ -137,7 +139,10 @@ def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
         name: f"has {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
         for name, kinds in findings.items()
     }
-    raise personal_kept(reasons, permitted, ' `harmless = ["VALUE"]` exempts single values.')
+    hint = ' `harmless = ["VALUE"]` exempts single values.'
+    if any(map(is_flag_name, reasons)):
+        hint += " A column named like a flag is searched even if it is `plain`: rename it, or use `keep_personal`."
+    raise personal_kept(reasons, permitted, hint)
 
 
 def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput) -> None:

@@ -39,6 +39,7 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import write_missing
 from comity.node.coalition.memberships import taken_part_in
 from comity.node.coalition.policy_edits import PolicyText
+from comity.node.coalition.presence_flags import propose_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
 from comity.node.coalition.warnings import FileWarning
@@ -254,6 +255,7 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
     proposals = proposal_for(
         export.asset, shapes, [column.name for column in export.columns if column.is_personal]
     )
+    proposals |= propose_flags(export.columns, policy.document.values)
     columns = [
         _Column(
             column.name,

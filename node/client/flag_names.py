@@ -1,0 +1,22 @@
+"""Matches the names of contact columns, and of flags about them such as `has_email`.
+
+Only the kinds of data that the PII search detects are listed, because the search guards a flag whose type changes.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from comity.protocol.deciding.column_classes import words_in
+
+_CONTACT: Final = r"(.* )?(e ?mail( ?address)?|(tele)?phone( ?(no|number))?|mobile number|iban|card number)"
+_PREDICATE: Final = r"(.* )?(has|had|is|can|no|missing|allows?|accepts|wants|opt(ed)?) "
+
+
+def is_contact_name(name: str) -> bool:
+    return re.fullmatch(_CONTACT, " ".join(words_in(name)).lower()) is not None
+
+
+def is_flag_name(name: str) -> bool:
+    return is_contact_name(name) and re.match(_PREDICATE, " ".join(words_in(name)).lower()) is not None

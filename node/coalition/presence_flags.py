@@ -1,0 +1,44 @@
+"""Recognizes boolean columns such as `has_email`, which a wildcard such as `*email` classifies as personal.
+
+Voters see only names, so such a column needs a `plain` line. The review knows its type and can propose that line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, cast
+
+from comity.node.client.export_forms import ExportColumn
+from comity.node.client.flag_names import is_contact_name, is_flag_name
+from comity.node.coalition.column_proposals import ColumnProposal
+from comity.protocol.deciding.column_classes import names_among
+
+
+def propose_flags(columns: Iterable[ExportColumn], policy: Mapping[str, Any]) -> dict[str, ColumnProposal]:
+    """Propose `plain` for the flags among an export's columns, unless the policy classifies them by exact name."""
+    tables = (policy, *policy.get("assets", ()))
+    classified = list(
+        _list_strings([table.get(key) for table in tables for key in ("column_classes", "columns")])
+    )
+    return {
+        column.name: ColumnProposal("plain", "it is a boolean flag, not contact data")
+        for column in filter(_is_presence_flag, columns)
+        if not names_among([column.name], classified)
+    }
+
+
+def _is_presence_flag(column: ExportColumn) -> bool:
+    if not column.is_personal or column.shape is None or column.shape.type != "boolean":
+        return False
+    return is_flag_name(column.name) and all(map(is_contact_name, column.sources))
+
+
+def _list_strings(value: object) -> Iterator[str]:
+    """Yield every key and string in a TOML value."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        yield from _list_strings(list(cast("dict[str, object]", value).items()))
+    elif isinstance(value, list | tuple):
+        for item in cast("Iterable[object]", value):
+            yield from _list_strings(item)

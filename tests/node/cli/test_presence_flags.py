@@ -1,0 +1,35 @@
+"""The review lets a boolean `has_email` be exported, but not the addresses that could replace it."""
+
+import pandas as pd
+import pytest
+
+import comity
+from comity.node.coalition.rule_lines import PERSONAL_RULE
+from studies import NORTH, policy, studies
+from warehouse_clinic import step
+
+
+@pytest.mark.slow
+def test_the_review_exempts_only_boolean_flags_and_they_are_still_searched():
+    names = '[column_classes]\npersonal = ["*email", "*diagnosis", "has_phone"]\n'
+    entries = {"*/flags": 'outgoing\nkeep = ["days", "has_email"]', "*/**": "internal"}
+    text = 'closed = ["outgoing"]\n' + policy(entries, more=names)
+    flags = dict.fromkeys(("has_email", "isValidEmail", "has_phone", "has_diagnosis"), True)
+    table = pd.DataFrame({"days": [1, 2], **flags, "has_work_email": "text"})
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], text, PERSONAL_RULE)
+
+        def export(rows):
+            with step(north, outputs=["flags"], store=north.home / "data") as block:
+                block.write("flags", rows)
+            return list(block.versions[0].columns)
+
+        with pytest.raises(comity.StepError, match="boolean flag"):
+            export(table)
+        north.says(
+            "policy", "review", "--yes", "--policy", here.site("home", text, PERSONAL_RULE) / "policy.toml"
+        )
+        assert export(table) == ["days", "has_email", "isValidEmail"]
+        with pytest.raises(comity.StepError, match=r"1 e-mail address.*`keep_personal`"):
+            export(table.assign(has_email="ada@mail.example"))
