@@ -146,9 +146,6 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
         _require_checkable_without_rows(result, permitted)
     if result.rows == "written":
         require_met_by_work(permitted)
-    if not result.names and permitted.export is not None and result.rows == "restricted":
-        # An export without rows may have no columns either, and then has no groups to count.
-        return []
     _require_changes_applied(result, allowed, permitted)
     _require_groups(result, allowed, permitted)
     if result.rows != "restricted":
