@@ -106,15 +106,7 @@ def partner_assets(
     # A wrong group name is the caller's error. It is raised before any partner's asset is looked at.
     dg.AssetSpec("named", group_name=group_name)
     published = _list_if_reachable(shared, place) if shared is not None else None
-    try:
-        assets = _known_to_node(client, place, published)
-    except NodeUnreachableError:
-        cached = _read_cache(place, CACHE_FILE, list[PartnerAsset])
-        if cached is None:
-            raise
-        assets = cached
-    else:
-        _write_cache(place, CACHE_FILE, assets)
+    assets = _fetch_or_load_cached(client, place, published)
     if published is None:
         shown = [row if row.shared else replace(row, columns=[]) for row in assets]
     else:
@@ -128,6 +120,21 @@ def partner_assets(
         for asset, rows in groupby(ordered, key=lambda row: row.asset)
     )
     return [spec for spec in specs if spec is not None]
+
+
+def _fetch_or_load_cached(
+    client: NodeClient, place: NodePlace | None, published: _Published | None
+) -> list[PartnerAsset]:
+    try:
+        assets = _known_to_node(client, place, published)
+    except NodeUnreachableError:
+        cached = _read_cache(place, CACHE_FILE, list[PartnerAsset])
+        if cached is None:
+            raise
+        assets = cached
+    else:
+        _write_cache(place, CACHE_FILE, assets)
+    return assets
 
 
 def _list_if_reachable(shared: SharedLocations, place: NodePlace | None) -> _Published | None:

@@ -83,12 +83,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     # A developer may not have the keys of the exchange.
     local = not home and client is None and is_local()
     shared = shared_locations(exchange, exchange_options) if exchange is not None and not local else None
-    watched = tuple(dict.fromkeys(watch))
-    if not watched:
-        raise ConfigError(f"the sensor {name} watches nothing: watch=['partner.example/asset']")
-    wrong = next((asset for asset in watched if not AssetName.of_id(asset).path), None)
-    if wrong is not None:
-        raise ConfigError(f"the sensor {name} watches {wrong!r}: a partner's asset is MEMBER/PATH")
+    watched = _validate_watched(name, watch)
 
     def look(context: dg.SensorEvaluationContext) -> dg.SensorResult | dg.SkipReason:
         if local:
@@ -117,6 +112,16 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         description=description or f"New versions of {', '.join(watched[:_NAMED_MAX])}",
     )
     return sensor
+
+
+def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
+    watched = tuple(dict.fromkeys(watch))
+    if not watched:
+        raise ConfigError(f"the sensor {name} watches nothing: watch=['partner.example/asset']")
+    wrong = next((asset for asset in watched if not AssetName.of_id(asset).path), None)
+    if wrong is not None:
+        raise ConfigError(f"the sensor {name} watches {wrong!r}: a partner's asset is MEMBER/PATH")
+    return watched
 
 
 def _report_versions(
