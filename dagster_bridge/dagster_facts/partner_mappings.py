@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, name_of
+from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, is_partners, name_of
 from comity.dagster_bridge.dagster_facts.partitionings import list_dimensions
 from comity.node.client.problems import first_of
 from comity.protocol.errors import ConfigError
@@ -41,22 +41,42 @@ def require_safe_mappings(
     """Raise `ConfigError` if it is unclear which partitions of a partner's asset these outputs have to read."""
     for child in outputs:
         for parent in graph.get(child).parent_keys:
-            if has_unknown_partitioning(graph, parent):
-                _require_safe_mapping(graph, child, parent, partitions)
+            if problem := _explain_unsafe_mapping(graph, child, parent, partitions):
+                metadata = {ASSET_KEY: name_of(graph, parent)}
+                raise ConfigError(
+                    f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. To declare the"
+                    " partitioning yourself, add this to your assets:"
+                    f" dg.AssetSpec({list(parent.path)!r}, partitions_def=..., metadata={metadata!r})"
+                )
 
 
-def _require_safe_mapping(
+def is_partitioned_partner_asset(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    return (
+        graph.has(key) and is_partners(graph.get(key).metadata) and graph.get(key).partitions_def is not None
+    )
+
+
+def _explain_unsafe_mapping(
     graph: AssetGraph, child: dg.AssetKey, parent: dg.AssetKey, partitions: Collection[str]
-) -> None:
-    problem = _find_problem(graph, child, parent, partitions)
-    if problem:
-        metadata = {ASSET_KEY: name_of(graph, parent)}
-        raise ConfigError(
-            f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. The writer has not reported"
-            " how that asset is partitioned, which only a share written by Dagster with Comity 0.6.0 or later does."
-            " To declare the partitioning yourself, add this to your assets:"
-            f" dg.AssetSpec({list(parent.path)!r}, partitions_def=..., metadata={metadata!r})"
+) -> str:
+    if not is_partitioned_partner_asset(graph, parent):
+        return ""
+    if has_unknown_partitioning(graph, parent):
+        problem = _find_problem(graph, child, parent, partitions)
+        return problem and (
+            f"{problem}. The asset's partitioning is unknown. A writer reports it only if it shares the asset with"
+            " you, writes it with Dagster, and runs Comity 0.6.0 or later"
         )
+    reader, source = graph.get(child).partitions_def, graph.get(parent).partitions_def
+    if reader is None or source is None or len(list_dimensions(reader)) == len(list_dimensions(source)):
+        return ""
+    is_matched_by_key = isinstance(graph.get_partition_mapping(child, parent), dg.IdentityPartitionMapping)
+    has_keys = isinstance(source, dg.StaticPartitionsDefinition) and all(
+        map(source.has_partition_key, partitions)
+    )
+    if is_matched_by_key and not has_keys:
+        return "Dagster finds no dimension that both have in common. A partner's dynamic partitions are static here"
+    return ""
 
 
 def _find_problem(

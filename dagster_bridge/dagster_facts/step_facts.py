@@ -23,7 +23,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.leaving_signs import signs_in_step
 from comity.dagster_bridge.dagster_facts.partner_mappings import (
-    has_unknown_partitioning,
+    is_partitioned_partner_asset,
     require_safe_mappings,
 )
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
@@ -113,7 +113,7 @@ def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection
 def check_step_mappings(context: StepExecutionContext) -> None:
     """Apply `require_safe_mappings` to a running step."""
     graph, keys = context.job_def.asset_layer.asset_graph, _output_keys(context)
-    if any(has_unknown_partitioning(graph, parent) for parent in parents_read(graph, keys)):
+    if any(is_partitioned_partner_asset(graph, parent) for parent in parents_read(graph, keys)):
         partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
         require_safe_mappings(graph, keys, partitions)
 

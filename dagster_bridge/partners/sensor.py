@@ -6,6 +6,7 @@ import base64
 import hashlib
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -60,8 +61,8 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
 
     The sensor looks at the records that the organization's own node has verified, not at files. If a version was rolled
     back, the version before it counts. Partitions are mapped as the target's inputs map them, so a monthly target runs
-    once all of the month's days exist. A watched asset without partitions counts for all partitions. No run is
-    requested twice, because the run key is derived from the new versions and the previous ones.
+    once all of the month's days exist. A watched asset without partitions counts for all partitions of the other
+    watched assets. No run is requested twice, because the run key is derived from the new and the previous versions.
 
     Without `target` and `job`, the sensor reports each new version to Dagster as a materialization instead. Automation
     conditions and asset sensors then react to partners' assets as they do to your own.
@@ -161,10 +162,17 @@ def _run_requests(
     repository = context.repository_def
     if repository is not None and job_name is not None and repository.has_job(job_name):
         job = repository.get_job(job_name)
-        with partition_loading_context(
-            dynamic_partitions_store=context.instance if context.instance_ref else None
-        ):
+        instance = None
+        # A context that a test has built may have no instance.
+        with suppress(dg.DagsterInvariantViolationError):
+            instance = context.instance
+        with partition_loading_context(dynamic_partitions_store=instance):
             newest = {asset: map_to_target(job, asset, versions) for asset, versions in newest.items()}
+        if job.partitions_def is not None and all(versions.keys() == {""} for versions in newest.values()):
+            return dg.SkipReason(
+                "the target is partitioned, but no watched asset determines which partition to run. Also watch a"
+                " partitioned asset, or remove the target and use an automation condition"
+            )
     seen = _met(context.cursor)
     now = _complete_partitions(newest)
     new = [partition for partition in sorted(now) if seen.get(partition) != _digest(now[partition])[:_DIGITS]]

@@ -151,7 +151,7 @@ class CoalitionCore(BaseCore):
         self.shares: Mapping[str, Share] = {}
         """The own assets that the operator shares in this coalition, by their whole ids."""
         self.stopped_shares: Mapping[str, Share] = {}
-        """Restricted shares without recipients. The restriction still applies to the data that partners fetched."""
+        """Shares without recipients. A restriction still applies to the data that partners fetched."""
         self.shares_revision = secrets.token_bytes(32)
         """Changes with the shares, so that partners can poll for changes cheaply."""
         self.partner_shares = PartnerShares()

@@ -23,7 +23,7 @@ log = structlog.get_logger("comity.node")
 
 
 def read_shares(home: Home) -> dict[str, Share]:
-    """The shares by asset, including restricted shares that were stopped. A damaged note shares nothing."""
+    """The shares by asset, including those that were stopped. A damaged note shares nothing."""
     return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
 
 

@@ -26,6 +26,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.facts.approvers import signer_name
 from comity.node.facts.automation_credentials import usual_realm
+from comity.node.facts.recipient_lists import find_exclusions
 from comity.node.facts.results import approvals_of, has_left, is_copied, merged, own_slots, sharing
 from comity.node.facts.shares import is_shared_with
 from comity.node.facts.versions import with_twins
@@ -247,9 +248,10 @@ def _awaiting_agreement(
 ) -> Iterator[tuple[str, str, ReleaseNeeds]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     own = core.identity.member
-    if not any(bundle.policy.releases for bundle in core.policies):
-        return
+    has_releases = any(bundle.policy.releases for bundle in core.policies)
     for asset, version in newest.items():
+        if not has_releases and asset not in core.shares:
+            continue
         # The rules of this coalition also hold for copies in those that the version has crossed into.
         members = {
             member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members
@@ -258,7 +260,9 @@ def _awaiting_agreement(
             continue
         for member in sorted(members - {own}):
             request = copy_request(core, version, member)
-            lacks = merged(lack.lacking for lack in request.lacks if lack.core is core)
+            exclusions = find_exclusions(core, version, member) if is_shared_with(core, asset, member) else []
+            excluding = ReleaseNeeds(owners=tuple(exclusion.owner for exclusion in exclusions))
+            lacks = merged([excluding, *(lack.lacking for lack in request.lacks if lack.core is core)])
             if not lacks or lacks.withheld or lacks.each_version:
                 continue
             if all(unmet.remedy is not Remedy.NEW_VERSION for unmet in unmet_by(request)):

@@ -18,7 +18,7 @@ from comity.attestation.policy.releases import EVERYBODY, releasable_classes
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copy_status import copy_causes, copy_request
 from comity.node.client.export_forms import REVIEW
-from comity.node.client.share_forms import ShareRecipient, ShareState
+from comity.node.client.share_forms import Share, ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
@@ -40,7 +40,7 @@ from comity.protocol.writing.spelling import column_as_written
 RECORDS_READ_MAX: Final = 1_000
 """The newest records of an asset's fetches that are read. `comity uses` reads all."""
 FETCHES_SINCE: Final = (0, 5)
-ENFORCES_RECIPIENTS_SINCE: Final = (0, 6)
+READS_TERMS_SINCE: Final = (0, 6)
 
 
 def relay_words(member: str, relay: str) -> str:
@@ -55,13 +55,14 @@ def state_of(
 ) -> ShareState:
     share = core.shares.get(asset)
     if share is None:
-        return ShareState(asset, core.name, [])
+        stopped = core.stopped_shares.get(asset)
+        return ShareState(asset, core.name, [], is_restricted=stopped is not None and stopped.is_restricted)
     newest, fetched = _newest_version(core, asset), _last_fetches(core, asset)
     recipients = [
         replace(
             fetched.get(member) or ShareRecipient(member, []),
             missing=[*_missing_for(core, asset, newest, member), *_relays_missing(member, seen)],
-            warnings=list(_check_release(core, member, is_restricted=share.is_restricted)),
+            warnings=list(_check_release(core, member, share)),
         )
         for member in share.to
     ]
@@ -100,8 +101,8 @@ def state_of(
     )
 
 
-def _check_release(core: CoalitionCore, member: str, *, is_restricted: bool) -> Iterator[str]:
-    """Warn if a recipient reports a release that cannot fetch shares or does not enforce recipient lists."""
+def _check_release(core: CoalitionCore, member: str, share: Share) -> Iterator[str]:
+    """Warn if a recipient reports a release that cannot fetch shares or ignores their terms."""
     reported = [text for node, text in core.node_versions.items() if member_of(node) == member]
     oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
     if oldest is None:
@@ -111,11 +112,17 @@ def _check_release(core: CoalitionCore, member: str, *, is_restricted: bool) -> 
         )
     elif oldest < FETCHES_SINCE:
         yield f"{member} runs Comity 0.4.0 or earlier, which cannot fetch a share. Ask it to upgrade."
-    elif is_restricted and oldest < ENFORCES_RECIPIENTS_SINCE:
-        yield (
-            f"{member} runs Comity 0.5.0, which ignores the recipient list and can pass the data on without your"
-            " consent. Ask it to upgrade."
-        )
+    elif oldest < READS_TERMS_SINCE:
+        if share.is_restricted:
+            yield (
+                f"{member} runs Comity 0.5.0, which ignores the recipient list and can pass the data on without your"
+                " consent. Ask it to upgrade."
+            )
+        if share.partitioning is not None and any(part.windows for part in share.partitioning.dimensions):
+            yield (
+                f"{member} runs Comity 0.5.0, which ignores time windows, so its monthly or weekly assets can silently"
+                " load a single partition. Ask it to upgrade."
+            )
 
 
 def _why_no_file(version: VersionRecord, since: int) -> list[str]:

@@ -61,6 +61,8 @@ def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here,
     (command,) = re.findall(r"`comity (release approve .*?)`", try_read(study, south))
     assert try_read(study, study.north) == ""
     assert study.north.comity("uses", "released")["onward"] == []
+    (waiting,) = study.institute.reader().releases()
+    assert (waiting["to"], waiting["state"], waiting["who"]) == (SOUTH, "waiting", [NORTH])
 
     study.north.comity(*shlex.split(command))
     eventually(lambda: not list_obstacles(study, version))

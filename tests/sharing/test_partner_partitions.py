@@ -93,10 +93,10 @@ def define_project(study, *assets, **options):
     return govern(definitions, home=home, code_root=home, wait_max_s=20.0)
 
 
-def run(definitions, key):
+def run(definitions, key, instance=None):
     """Return the partitions that the reader loaded, or the text of its failure."""
     job = definitions.resolve_implicit_global_asset_job_def()
-    result = job.execute_in_process(partition_key=key, raise_on_error=False)
+    result = job.execute_in_process(partition_key=key, instance=instance, raise_on_error=False)
     return sorted(result.output_for_node("total").key) if result.success else failure(result, "total")[0]
 
 
@@ -201,6 +201,27 @@ def test_dynamic_keys_are_sent_in_order_and_only_once_materialized(study):
     assert spec.partitions_def.get_partition_keys() == ["b", "a"]
 
 
+def test_dynamic_dimension_is_mapped_once_the_reader_declares_it(study):
+    sites = dg.DynamicPartitionsDefinition(name="sites")
+    by_day = dg.MultiPartitionsDefinition({"day": DAILY, "site": sites})
+    with dg.DagsterInstance.ephemeral() as instance:
+        instance.add_dynamic_partitions("sites", ["b", "a"])
+        write(study, "by_site", sites, ["b", "a"], instance=instance)
+        project = define_project(study, define_reader("by_site", by_day))
+        assert "dg.AssetSpec(" in run(project, "2024-02-01|a", instance)
+        declared = dg.AssetSpec([NORTH, "by_site"], partitions_def=sites)
+        project = define_project(study, declared, define_reader("by_site", by_day))
+        assert run(project, "2024-02-01|a", instance) == ["a"]
+
+
+def test_sensor_never_runs_a_partitioned_target_without_a_partition(study):
+    name = write_by_script(study, [""])
+    reader = define_reader(name, DAILY)
+    sensor = partner_sensor("new", watch=[f"{NORTH}/{name}"], target=[reader], home=study.institute.home)
+    context = dg.build_sensor_context(definitions=define_project(study, reader, sensors=[sensor]))
+    assert "the target is partitioned" in sensor.evaluate_tick(context).skip_message
+
+
 @pytest.mark.parametrize(
     ("keys", "definition", "mapping", "reason"),
     [
@@ -246,6 +267,8 @@ def test_truncated_listing_is_not_read_as_all_partitions(here, monkeypatch):
 def test_partitioning_is_stored_by_the_reader_and_follows_the_writer(here):
     study = shared_study(here, shares=False)
     write(study, "released", DAILY, ["2024-02-01", "2024-02-02"])
+    study.north.comity("share", "released", "--stop")
+    study.north.comity("share", "released")
     partner_assets(study.institute.home)
     study.north.stop()
     here.restart(study.institute)

@@ -38,7 +38,8 @@ def share(
     at: CommonOptions,
     asset: Annotated[str, argument("ASSET", "An own asset whose step returns a table.")] = "",
     to: Annotated[
-        list[str] | None, option("MEMBER", "Only this partner. Default: today's members. May be repeated.")
+        list[str] | None,
+        option("MEMBER", "A partner to add as a recipient. Default: all current members. May be repeated."),
     ] = None,
     stop: Annotated[bool, flag("--stop", "End the share at once, or with --to for these partners.")] = False,
 ) -> None:
@@ -95,6 +96,8 @@ def _name(state: ShareState) -> str:
 def _lines(state: ShareState) -> Iterator[str]:
     if not state.recipients:
         yield f"{_name(state)} is no longer shared in {state.coalition}."
+        if state.is_restricted:
+            yield "  Former recipients still need your consent to pass this data on to other members."
         return
     members = ", ".join(recipient.member for recipient in state.recipients)
     yield f"{_name(state)} is shared with {members} in {state.coalition}, since {minute(state.since)}."
@@ -109,6 +112,8 @@ def _lines(state: ShareState) -> Iterator[str]:
         yield "  The share begins with the next version: materialize the asset."
     if state.is_restricted:
         yield "  Recipients need your consent to pass this data on to other members. This relies on their nodes."
+    else:
+        yield "  This share does not restrict onward sharing. To restrict it, use --to."
     yield from (f"  Missing: {sentence}" for sentence in state.missing)
     for recipient in state.recipients:
         yield f"  {recipient.member} {_fetched(recipient)}."

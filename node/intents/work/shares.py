@@ -71,7 +71,9 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
     else:
         recipients |= _partners_named(core, form.to)
         _require_shareable(core, asset)
-    share = replace(before or Share(asset, [], core.clock.now()), to=sorted(recipients))
+    now = core.clock.now()
+    share = before or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
+    share = replace(share, to=sorted(recipients))
     if form.to or not form.stop:
         share = replace(share, is_restricted=bool(form.to))
     # A share stops even if the disk is full.
@@ -79,8 +81,7 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
 
 
 def _save_share(core: CoalitionCore, home: Home, share: Share, *, applies_unsaved: bool) -> None:
-    by_asset = {**core.stopped_shares, **core.shares, share.asset: share}
-    shares = [entry for entry in by_asset.values() if entry.to or entry.is_restricted]
+    shares = {**core.stopped_shares, **core.shares, share.asset: share}.values()
     if applies_unsaved:
         core.set_shares(shares)
     try:
