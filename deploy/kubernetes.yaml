@@ -14,6 +14,7 @@
 #
 #   Once you have set up your coalitions, move home/keys/organization.pem off the volume. Or avoid that file with
 #   `--organization-key ADDRESS`: add your vendor's program, or its module and the extra `pkcs11`, to the image.
+#   Commands that sign for the organization, such as `policy publish`, need the key file back while they run.
 #   After `init`, let the node start:
 #
 #     touch ~/start && sync

@@ -10,7 +10,7 @@ Environment variables don't reach Celery workers or containers, so the preview t
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import dagster as dg
@@ -60,8 +60,9 @@ def _find_stored_previews(instance: dg.DagsterInstance, run: dg.DagsterRun) -> I
         if PREVIEW_TAG in source.tags:
             yield source.tags[PREVIEW_TAG]
         if source.execution_plan_snapshot_id:
-            plan = instance.get_execution_plan_snapshot(source.execution_plan_snapshot_id)
-            step_tags = (step.tags or {} for step in plan.steps) if plan else ()
+            # The storage returns None for a deleted snapshot, despite its annotation.
+            plan: Any = instance.get_execution_plan_snapshot(source.execution_plan_snapshot_id)
+            step_tags: Iterable[Mapping[str, str]] = (step.tags or {} for step in plan.steps) if plan else ()
             yield from (tags[PREVIEW_TAG] for tags in step_tags if PREVIEW_TAG in tags)
 
 

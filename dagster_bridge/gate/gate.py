@@ -398,7 +398,7 @@ class Gate:
             return
         raise StepRefused(
             f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"
-            " cover it, or give previews stores of their own, and say so with"
+            " cover it outside of audit mode, or give previews stores of their own, and say so with"
             " govern(defs, preview_writes='allow')",
             [TermForm("preview_not_apart", {"realm": preview})],
         )
