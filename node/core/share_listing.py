@@ -12,15 +12,18 @@ from comity.attestation.machines.releasing import back_to_copy, copy_record_id, 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.exchange.frames import AskSharesFrame, SharedSlot, SharesFrame, ShareTerms
+from comity.protocol.exchange.frames import AskSharesFrame, ProblemFrame, SharedSlot, SharesFrame, ShareTerms
 from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
 from comity.protocol.writing.encoding import encode
 
 
-def shares_page(core: CoalitionCore, member: str, request: AskSharesFrame) -> SharesFrame:
+def shares_page(core: CoalitionCore, member: str, request: AskSharesFrame) -> SharesFrame | ProblemFrame:
     after = request.after
     start = (after.asset, after.partition) if after is not None else ("", "")
     if request.wants_terms:
+        if core.shares and core.restored.unconfirmed() is not None:
+            # The backup may list a recipient that was removed since, so partners keep the terms that they have.
+            return ProblemFrame("no_answer")
         if request.revision == core.shares_revision:
             return SharesFrame(revision=core.shares_revision)
         return _build_terms_page(core, member, start[0])

@@ -216,6 +216,20 @@ def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
     eventually(lambda: "must first run" in list_obstacles(study, version)[0])
 
 
+def test_owners_unconfirmed_restore_does_not_lift_the_restriction(here):
+    study, _ = start(here, shares=False)
+    study.north.comity("share", "released")
+    study.release()
+    saved = backup(study.north)
+    study.north.comity("share", "released", "--stop", "--to", SOUTH)
+    version = forward(study)
+    restore(here, study.north, saved)
+    for member in (study.north, study.institute):
+        here.until_all(member, "study")
+    study.institute.bridge.partner_assets()
+    assert list_obstacles(study, version)
+
+
 def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
     study = shared_study(here, shares=False)
     study.institute.bridge.partner_assets()
