@@ -267,6 +267,8 @@ class Gate:
         if step is not None:
             step.say_failed(codes)
             step.exports.note_stop(causes)
+            if "export_unlisted" in codes or "export_unplaced" in codes:
+                step.exports.warn_of_unreached(step.answer.outputs)
         if isinstance(error, GovernanceFailure):
             if error.local:
                 outputs = sorted(assets_concerned(context)[0])

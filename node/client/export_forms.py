@@ -93,6 +93,8 @@ class ReturnedColumns:
     """What the node knows about the asset's downstream readers. Ignored in requests."""
     warnings: list[str] = field(default_factory=list[str])
     """Warnings for the step's log. Ignored in requests."""
+    exact_entry_in: list[str] = field(default_factory=list[str])
+    """The coalitions, by name, in which the asset had an exact entry when the step ran. Ignored in requests."""
 
     @property
     def has_reader(self) -> bool:
@@ -161,3 +163,5 @@ class Exports:
     """The command that decides on them."""
     unclassified: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """By whole id: the personal columns of unread assets that match only `internal` wildcards of a closed policy."""
+    inactive: list[str] = field(default_factory=list[str])
+    """The IDs of assets omitted from `exports` because they are retired, or have not run since losing their entry."""

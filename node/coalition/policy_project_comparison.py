@@ -17,15 +17,15 @@ from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
 from comity.node.coalition.protections import DROPPED, classes_in
 from comity.node.coalition.warnings import FileWarning, warning, warning_at
-from comity.node.facts.export_entries import has_wildcard, is_internal_wildcard
+from comity.node.facts.export_entries import has_wildcard, is_internal_wildcard, is_retired
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.deciding.column_classes import PERSONAL, folded, names_among
+from comity.protocol.deciding.column_classes import PERSONAL, folded, names_among, words_in
 from comity.protocol.writing.identifiers import pattern_matches
 from comity.protocol.writing.spelling import AssetName, asset_spelled, assets_as_written, column_spelled
 from comity.protocol.writing.toml_values import quote
 
 _RENAME_SIMILARITY_MIN = 0.6
-"""The similarity, by difflib's ratio, from which a name is suggested among several candidates for a rename."""
+"""The similarity, by difflib's ratio, from which the last segments of two names suggest a rename."""
 
 
 class ProjectComparison:
@@ -76,6 +76,7 @@ class ProjectComparison:
             position: entry
             for position, entry in enumerate(self._policy.assets)
             if AssetName.of_id(entry.pattern).member in ("*", self._member)
+            and not is_retired(entry)
             and (entry.pattern not in placeholders or self._has_settings(position))
             and not any(pattern_matches(entry.pattern, asset) for asset in known)
         }
@@ -92,32 +93,47 @@ class ProjectComparison:
                 self._stale[position],
                 "update the pattern, or remove the entry if the asset was deleted",
             )
-            if renamed := self._guess_new_name(entry):
+            if renamed := self._renames.get(position):
                 hint = f"likely renamed to {renamed}; {hint}"
             message = f"{assets_as_written(entry.pattern)} is stale: it matches no asset in the project"
             yield warning_at(self._document, ("assets", position, "pattern"), "entry_stale", message, hint)
 
-    def _guess_new_name(self, entry: AssetRule) -> str:
-        """Return the asset that most likely replaced an entry's asset, or an empty string."""
-        if has_wildcard(entry.pattern):
-            return ""
-        old, kept = AssetName.of_id(entry.pattern).written_path, entry.export.columns if entry.export else ()
-        scores: dict[str, float] = {}
-        for name, table in self._tables.items():
-            if (current := self._entries[name]) is not None and not has_wildcard(current.pattern):
-                continue
-            is_moved = name.rpartition("/")[2] == old.rpartition("/")[2]
-            has_columns = bool(kept) and len(names_among(kept, table.columns or table.selected)) == len(kept)
-            # Deleting an export leaves its source unread, so an asset without inputs is no suspect.
-            is_suspect = (
-                bool(table.parents)
-                and name in self._unclassified
-                and (has_columns or len(self._unclassified) == 1)
-            )
-            similarity = SequenceMatcher(None, old, name).ratio()
-            if is_moved or is_suspect or similarity >= _RENAME_SIMILARITY_MIN:
-                scores[name] = similarity + is_moved + has_columns + (name in self._unclassified) / 2
-        return max(scores, key=scores.__getitem__, default="")
+    @cached_property
+    def _renames(self) -> dict[int, str]:
+        """By the position of a stale entry: its asset's likely new name. Each must be the other's single best match."""
+        names = [name for name, entry in self._entries.items() if not entry or has_wildcard(entry.pattern)]
+        scores = {
+            (position, name): score
+            for position, entry in self._stale.items()
+            if not has_wildcard(entry.pattern)
+            for name in names
+            if (score := self._score_rename(entry, name))
+        }
+        renames: dict[int, str] = {}
+        while scores:
+            best = position, name = max(scores, key=scores.__getitem__)
+            score = scores.pop(best)
+            rivals = [scores.pop(pair) for pair in list(scores) if pair[0] == position or pair[1] == name]
+            if score not in rivals:
+                renames[position] = name
+        return renames
+
+    def _score_rename(self, entry: AssetRule, name: str) -> float:
+        """Score the evidence, from names and columns, that an entry's asset now has this name. Return 0 for none."""
+        table, old = self._tables[name], AssetName.of_id(entry.pattern).written_path
+        # A shared folder is no evidence, so only the last segments are compared.
+        old_leaf, new_leaf = old.rpartition("/")[2], name.rpartition("/")[2]
+        similarity = SequenceMatcher(None, old_leaf, new_leaf).ratio()
+        kept = entry.export.columns if entry.export else ()
+        has_columns = bool(kept) and len(names_among(kept, table.columns or table.selected)) == len(kept)
+        has_common_word = not set(words_in(old_leaf)).isdisjoint(words_in(new_leaf))
+        # Deleting an export leaves its source unread, so an asset without inputs is no suspect.
+        is_suspect = bool(table.parents) and name in self._unclassified and (has_columns or has_common_word)
+        if not is_suspect and similarity < _RENAME_SIMILARITY_MIN:
+            return 0
+        return (
+            SequenceMatcher(None, old, name).ratio() + (old_leaf == new_leaf) + has_columns + is_suspect / 2
+        )
 
     # Unclassified assets
 
@@ -190,7 +206,11 @@ class ProjectComparison:
                     undecided.append(f"{column} (kept, but personal)")
             key = ("assets", positions[entry.pattern], "pattern")
             hint = "list each column in `keep`, `withhold`, or `mask`, or run `comity policy review`"
-            if undecided:
+            if is_retired(entry):
+                message = f"{name} is retired in the policy, but still exists in the project"
+                hint = 'delete the asset, or set data_class = "outgoing" and run `comity policy review`'
+                yield warning_at(self._document, key, "column_undecided", message, hint)
+            elif undecided:
                 message = f"the export {name} has undecided columns: {first_of(undecided)}"
                 yield warning_at(self._document, key, "column_undecided", message, hint)
             elif not entry.export.columns and not table.tableless:

@@ -19,6 +19,7 @@ from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.attestation.policy.rules import ACTIONS, ParsedRule, examine
 from comity.attestation.policy.satisfiability import Premises, certain_from, like_pattern, possible_from
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
+from comity.node.client.flag_names import is_flag_name
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -154,7 +155,7 @@ class Protections:
         keys = {key_in_policy(name) for name in names if name.startswith(WILDCARD)}
         matched = dict.fromkeys(column.name for column in self.entry.classed() if keys & keys_of(column.name))
         staying = [column_as_written(name) for name in matched if not self.drops(name)]
-        return f"{phrase}, but not {first_of(staying)}" if staying else phrase
+        return f"{phrase} (except {first_of(staying)})" if staying else phrase
 
     @property
     def _list(self) -> tuple[str, ...] | None:
@@ -168,7 +169,11 @@ class Protections:
         if export is None:
             return
         if self._list is not None and other._list is None:
-            yield f"write only {_in_words(self._list)}" if self._list else "store nothing until it has `keep`"
+            yield (
+                f"write only {_in_words(self._list)}"
+                if self._list
+                else "block it until `keep` lists its columns"
+            )
         if weaker is None:
             if self._list != ():
                 yield "search its text for addresses and numbers"
@@ -181,7 +186,7 @@ class Protections:
         if plain := [
             name for name in weaker.plain if folded(name) not in lines.plain and not other.hides(name)
         ]:
-            yield f"check whether {_in_words(plain)} {'is' if len(plain) == 1 else 'are'} personal"
+            yield from _describe_plain_checks(plain)
 
     def lost_in(self, other: Protections) -> Iterator[str]:
         """The protections that are weaker in another policy, each as a phrase in the imperative."""
@@ -208,10 +213,26 @@ class Protections:
         others = others if other._list is None else set(other._list)
         if listed and other._list != () and not set[str]() < others <= listed:
             yield "write only its listed columns"
-        yield from (obligation_form(term).in_words() for term in self.obligations if not other.meets(term))
+        yield from (_describe_obligation(term) for term in self.obligations if not other.meets(term))
         yield from (
             f"apply the rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
         )
+
+
+def _describe_obligation(term: Obligation) -> str:
+    """Describe an obligation as a single verb phrase, which can follow "no longer"."""
+    form = obligation_form(term)
+    if not form.message:
+        return f"apply the obligation {form.in_words()}"
+    return form.message.replace("; a withdrawal reaches this version", ", with withdrawals taking effect")
+
+
+def _describe_plain_checks(columns: Sequence[str]) -> Iterator[str]:
+    """Describe the checks that `plain` turns off. The values of a flag are searched regardless."""
+    if flags := [name for name in columns if is_flag_name(column_as_written(name))]:
+        yield f"classify {_in_words(flags)} as personal by name or source (values are searched either way)"
+    if others := [name for name in columns if name not in flags]:
+        yield f"check whether {_in_words(others)} {'is' if len(others) == 1 else 'are'} personal"
 
 
 def _in_words(columns: Iterable[str]) -> str:
@@ -276,7 +297,7 @@ class Comparison:
             else []
             for policy in (self.before, self.after)
         )
-        new = (obligation_form(term).in_words() for term in after if term not in before)
+        new = (_describe_obligation(term) for term in after if term not in before)
         masks = (term for term in before if term.code == FIXED and term not in after)
         masked = [name for term in masks for name in columns_of(term.parameters)]
         entry, dropped = self.after.entry_for(asset), list[str]()

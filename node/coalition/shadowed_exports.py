@@ -7,16 +7,21 @@ from typing import TYPE_CHECKING
 
 from comity.node.client.export_forms import OUTGOING
 from comity.node.coalition.warnings import FileWarning, warning_at
-from comity.node.facts.export_entries import is_export_entry
+from comity.node.facts.export_entries import EXCEPTION, is_export_entry
 from comity.protocol.writing.identifiers import pattern_matches, pattern_within, patterns_overlap
 from comity.protocol.writing.spelling import AssetName, assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.coalition.governance_files import PolicySource
+    from comity.protocol.bodies.governance import AssetRule
+
+
+def _can_shadow(entry: AssetRule) -> bool:
+    return not is_export_entry(entry) and entry.data_class != EXCEPTION
 
 
 def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) -> Iterator[FileWarning]:
-    """Warn about each export pattern that loses assets to earlier entries which are not exports.
+    """Warn about each export pattern that loses assets to earlier entries which are neither exports nor exceptions.
 
     Args:
         assets: the IDs of known assets. They are listed in addition to the wildcard that takes them.
@@ -24,14 +29,15 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
     policy, earlier = source.policy, list[str]()
     for position, entry in enumerate(policy.assets):
         if not is_export_entry(entry):
-            if not any(pattern_within(entry.pattern, other.pattern) for other in policy.assets[:position]):
+            is_covered = any(
+                pattern_within(entry.pattern, other.pattern) for other in policy.assets[:position]
+            )
+            if _can_shadow(entry) and not is_covered:
                 earlier.append(entry.pattern)
             continue
         shadowing = [pattern for pattern in earlier if patterns_overlap(pattern, entry.pattern)]
         matched = [asset for asset in assets if pattern_matches(entry.pattern, asset)] if shadowing else []
-        taken = [
-            asset for asset in matched if (first := policy.entry_for(asset)) and not is_export_entry(first)
-        ]
+        taken = [asset for asset in matched if (first := policy.entry_for(asset)) and _can_shadow(first)]
         # `pattern_behind` already reports an entry that never applies, but it lists no assets.
         taken += (pattern for pattern in shadowing if not pattern_within(entry.pattern, pattern))
         if names := sorted({AssetName.of_id(name).written_path for name in taken}):
@@ -41,5 +47,6 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
                 "export_shadowed",
                 f"earlier entries shadow {assets_as_written(entry.pattern)}, so these assets are not protected as"
                 f" exports: {', '.join(names)}",
-                f'remove the earlier entries, or set their data_class to "{OUTGOING}"',
+                f'if they are exports, remove the earlier entries or set their data_class to "{OUTGOING}"; if they are'
+                f' deliberately internal, set it to "{EXCEPTION}"',
             )

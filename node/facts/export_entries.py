@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from comity.attestation.policy.releases import class_within
 from comity.node.client.export_forms import OUTGOING
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.writing.spelling import AssetName
+
+EXCEPTION: Final = "internal/exception"
+"""The data class of assets that are deliberately exempt from an export pattern."""
+RETIRED: Final = "internal/retired"
+"""The data class of a deleted or renamed asset."""
+
+
+def is_retired(entry: AssetRule) -> bool:
+    """Return whether an entry retires its assets. Its empty allowlist stops them if they run again."""
+    export = entry.export
+    return entry.data_class == RETIRED and export is not None and not (export.columns or export.any_column)
 
 
 def is_export_entry(entry: AssetRule) -> bool:

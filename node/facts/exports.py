@@ -15,6 +15,7 @@ from comity.node.client.export_signs import sign_of_leaving
 from comity.node.client.flag_names import is_flag_name
 from comity.node.client.forms import PermittedOutput
 from comity.node.core.core import CoalitionCore
+from comity.node.facts.export_entries import has_wildcard
 from comity.node.facts.returned_columns import columns_with_shape
 from comity.node.facts.shares import sharing_coalitions
 from comity.node.messages.escaping import word
@@ -47,6 +48,11 @@ def has_other_terms(asset: str) -> bool:
 
 def is_closed(core: CoalitionCore) -> bool:
     return any(bundle.policy.closed for bundle in core.policies)
+
+
+def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
+    entries = (bundle.rule_for(asset) for bundle in core.policies)
+    return any(entry is not None and not has_wildcard(entry.pattern) for entry in entries)
 
 
 def sign_for(core: CoalitionCore, asset: str, stated: str = "") -> str:

@@ -19,8 +19,17 @@ from comity.node.client.export_forms import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import governance_in, named_here
-from comity.node.facts.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
-from comity.node.facts.returned_columns import all_notes
+from comity.node.facts.export_entries import is_retired
+from comity.node.facts.exports import (
+    has_exact_entry,
+    is_closed,
+    kind_in,
+    lacks_entry,
+    review_command,
+    sign_for,
+)
+from comity.node.facts.returned_columns import all_notes, note_of
+from comity.node.facts.shares import sharing_coalitions
 from comity.node.facts.unclassified_assets import (
     find_observed_personal_columns,
     find_personal_columns,
@@ -50,12 +59,29 @@ def exports_of(core: CoalitionCore) -> Exports:
         Refused: `governance_missing`.
     """
     governance = governance_in(core)
-    exports = list(export_states(core, governance))
+    exports = list(_find_exports(core, governance))
     others = _own_assets(core).difference(export.asset for export in exports)
     read = _assets_read(core)
     unread = dict(_unread(core, governance, sorted(others - read)))
     unclassified = dict(_find_unclassified(core, {export.asset for export in exports}, read))
-    return Exports(exports, unread, review_command(core), unclassified)
+    inactive = {export.asset for export in exports if _is_inactive(core, governance, export)}
+    active = [export for export in exports if export.asset not in inactive]
+    return Exports(active, unread, review_command(core), unclassified, sorted(inactive))
+
+
+def _is_inactive(core: CoalitionCore, governance: Governance, export: ExportState) -> bool:
+    """Return whether an export appears to be deleted or renamed.
+
+    The node cannot see the project, so it assumes this only for assets whose table the policy would refuse to store.
+    """
+    if sharing_coalitions(core, export.asset):
+        return False
+    if any(map(is_retired, governance.rules_for(export.asset))):
+        return True
+    if export.kind not in ("unplaced", "unlisted") or not is_closed(core):
+        return False
+    note = note_of(core, export.asset)
+    return note is not None and core.name in note.exact_entry_in and not has_exact_entry(core, export.asset)
 
 
 def _find_unclassified(
@@ -82,6 +108,11 @@ def _find_unclassified(
 
 
 def export_states(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
+    exports = _find_exports(core, governance)
+    return (export for export in exports if not _is_inactive(core, governance, export))
+
+
+def _find_exports(core: CoalitionCore, governance: Governance) -> Iterator[ExportState]:
     notes = {asset: (at, note) for asset, (at, note) in all_notes(core).items() if note.has_result}
     for asset in sorted({*notes, *_own_assets(core)}):
         noted_at, note = notes.get(asset, (0, None))

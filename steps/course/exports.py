@@ -17,6 +17,7 @@ from comity.node.client import NodeClient, NodeError, PermittedOutput, StepAnswe
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.export_forms import ExportTerms, ReturnedColumns
 from comity.node.client.export_signs import suggest_export
+from comity.node.client.problems import first_of
 from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import columns_of
 from comity.protocol.errors import ComityError
@@ -219,6 +220,15 @@ class StepExports:
             # The value's own class may raise anything.
             with contextlib.suppress(Exception):
                 self.note(ReturnedColumns(output.asset, _names_in(value)))
+
+    def warn_of_unreached(self, outputs: Iterable[PermittedOutput]) -> None:
+        """After a step has stopped at an export without an allowlist, list the others that also need one."""
+        unlisted = (output for output in outputs if output.has_list and not output.columns)
+        if names := sorted({name_of(output) for output in unlisted if output.asset not in self._notes}):
+            self._client.warn(
+                f"the step stopped before Comity saw the columns of {first_of(names)}. Repeat the run and the"
+                " review for each of these exports, or add `keep = [...]` to their entries yourself."
+            )
 
     def note_stop(self, causes: Iterable[TermForm]) -> None:
         """Note the kept columns for which the step has stopped, so that the review asks about them."""

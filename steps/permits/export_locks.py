@@ -39,6 +39,9 @@ def may_be_value(name: str) -> bool:
 
 def columns_in_words(names: Sequence[str]) -> str:
     shown = [name if name.isprintable() else repr(name) for name in names if not may_be_value(name)]
+    if names and not shown:
+        count = "1 column" if len(names) == 1 else f"{len(names)} columns"
+        return f"{count} named like an email address"
     more = len(names) - len(shown[:COLUMNS_NAMED_MAX])
     return ", ".join([*shown[:COLUMNS_NAMED_MAX], *([f"{more} more"] if more else [])])
 
@@ -57,7 +60,8 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
     export = permitted.export
     if export is None:
         return
-    has = f". It has the columns {columns_in_words(names)}" if names else ""
+    label = "" if all(map(may_be_value, names)) else "the columns "
+    has = f". It has {label}{columns_in_words(names)}" if names else ""
     if export.kind == "unplaced":
         text = f"it seems to leave the organization, and no entry of the policy says whether it does{has}"
         cure = 'or give it an entry with data_class = "internal" or "outgoing"'
@@ -89,18 +93,33 @@ def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
         raise personal_kept(reasons, permitted, hint if any(map(is_flag_name, reasons)) else "")
 
 
-def personal_kept(reasons: Mapping[str, str], permitted: PermittedOutput, more: str = "") -> UnwritableError:
-    """The error that offers the three lines. `reasons` has a phrase for each column."""
+def personal_kept(
+    reasons: Mapping[str, str],
+    permitted: PermittedOutput,
+    more: str = "",
+    *,
+    always_searched: Sequence[str] = (),
+) -> UnwritableError:
+    """Build the error for kept personal columns.
+
+    Args:
+        reasons: a phrase for each column.
+        always_searched: the columns for which `plain` would not help.
+    """
     from comity.protocol.writing.toml_values import quote
 
     names = list(reasons)[:COLUMNS_NAMED_MAX]
     stated = "; ".join(f"the kept column `{name}` {reasons[name]}" for name in names)
     listed = f"[{', '.join(map(quote, names))}]"
+    fixes = f"`keep_personal = {listed}` if personal data may leave"
+    if plain := [quote(name) for name in names if name not in always_searched]:
+        fixes += f", or `plain = [{', '.join(plain)}]` if the data are not personal"
+    else:
+        fixes = f"or {fixes}"
     text = (
         f"{stated}. Remove {'it' if len(names) == 1 else 'them'} from `keep`, or extend or add one line in the entry of"
         f" {name_of(permitted)}: `mask = {listed}` for another form (or `pseudonymize`, `generalize`),"
-        f" `keep_personal = {listed}` if personal data may leave, or `plain = {listed}` if the data are not"
-        f" personal.{more} Then run `comity policy publish`"
+        f" {fixes}.{more} Then run `comity policy publish`"
     )
     if permitted.export is not None:
         for coalition in permitted.export.shared_in:
@@ -140,9 +159,9 @@ def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
         for name, kinds in findings.items()
     }
     hint = ' `harmless = ["VALUE"]` exempts single values.'
-    if any(map(is_flag_name, reasons)):
+    if flags := list(filter(is_flag_name, reasons)):
         hint += " A column named like a flag is searched even if it is `plain`: rename it, or use `keep_personal`."
-    raise personal_kept(reasons, permitted, hint)
+    raise personal_kept(reasons, permitted, hint, always_searched=flags)
 
 
 def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput) -> None:

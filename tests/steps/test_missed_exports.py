@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import runpy
 
 import dagster as dg
 import pandas as pd
 import pytest
 import typer
+from dagster._core.definitions.job_base import InMemoryJob
+from dagster._core.execution.api import execute_run
 
 import comity
 import dbt_locations
@@ -16,6 +19,7 @@ from comity.dagster_bridge.projects.table_discovery import tables_of, trace_colu
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.coalition.rule_lines import PERSONAL_RULE
 from exec_runs import Bench
+from launching import launching
 from studies import INSTITUTE, NORTH, policy, studies
 from warehouse_clinic import step
 
@@ -28,7 +32,13 @@ ENTRIES = {
     "*/leaky": 'outgoing\nkeep = ["ward"]',
     "*/**": "internal",
 }
-POLICY = 'closed = ["outgoing"]\n' + policy(ENTRIES, more='[column_classes]\npersonal = ["*email"]\n')
+
+
+def format_policy(entries):
+    return 'closed = ["outgoing"]\n' + policy(entries, more='[column_classes]\npersonal = ["*email"]\n')
+
+
+POLICY = format_policy(ENTRIES)
 
 
 class Project:
@@ -54,6 +64,12 @@ class Project:
         with dg.DagsterInstance.ephemeral() as instance:
             result = dg.materialize(assets, resources=resources, instance=instance, **options)
             return "\n".join(entry.user_message for entry in instance.all_logs(result.run_id))
+
+    def publish(self, entries):
+        """Publish the policy with these entries in place of its exact ones."""
+        entries = {**entries, "*/out/**": "outgoing", "*/**": "internal"}
+        self.review[-1].write_text(format_policy(entries))
+        return self.node.says("policy", "publish", "--yes", "--policy", self.review[-1])
 
     def list_unclassified(self):
         return [asset.partition("/")[2] for asset in self.node.reader().exports().unclassified]
@@ -165,6 +181,63 @@ def test_publish_lint_and_review_list_shadowed_assets(project):
         assert "not protected as exports: out/learners" in project.node.says(*command)
 
 
+def test_a_deliberate_exception_is_neither_reported_nor_exported(project):
+    lint = ("policy", "lint", project.review[-1], "--strict")
+    assert '"internal/exception"' in project.node.says(*lint, status=1)
+    assert "shadow" not in project.publish({"*/out/learners": "internal/exception"})
+    project.write("out/learners")
+    assert "shadow" not in project.node.says(*lint) + project.node.says(*project.review, "--check")
+    assert not project.node.reader().exports().exports
+
+
+@pytest.mark.parametrize("old", ["partner_export", "out/wards"])
+def test_the_check_skips_a_renamed_export_until_its_old_name_runs_again(project, old):
+    for name in (old, "renamed"):
+        project.publish({f"*/{name}": 'outgoing\nkeep = ["ward"]\nwithhold = ["email"]'})
+        project.write(name)
+    assert f"retired): {old}." in project.node.says(*project.review, "--check")
+    with pytest.raises(comity.StepError):
+        project.write(old)
+    assert f"Undecided: {old}." in project.node.says(*project.review, "--check", status=1)
+
+
+def test_retiring_a_deleted_asset_passes_the_check_and_blocks_its_return(project):
+    project.write("gone")
+    assert '"internal/retired" and keep = []' in project.node.says(*project.review, "--check", status=1)
+    project.publish({"*/gone": "internal/retired\nkeep = []"})
+    project.node.says(*project.review, "--check")
+    with pytest.raises(comity.WriteRefused):
+        project.write("gone")
+
+
+def test_the_review_writes_no_empty_allowlist_for_columns_it_has_not_measured(project):
+    project.write("out/learners", PEOPLE[["ward"]])
+    project.publish({})
+    assert "Undecided: out/learners" in project.node.says(*project.review, "--yes")
+    assert "keep" not in project.review[-1].read_text()
+
+
+def test_messages_about_a_pivot_table(project, caplog):
+    project.write("listed", PEOPLE[["ward"]].assign(**dict.fromkeys(PEOPLE.email[:6], 1)))
+    assert "without 6 columns named like an email address" in caplog.text
+    assert "zorb" not in caplog.text
+    assert "no longer block it until" in project.publish({"*/out/pivot": 'outgoing\nkeep = ["*"]'})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_audit_mode", [False, True])
+def test_a_multi_asset_lists_the_exports_that_need_another_run(project, is_audit_mode):
+    @dg.multi_asset(outs={name: dg.AssetOut(key=["out", name]) for name in "ab"})
+    def both():
+        return PEOPLE, PEOPLE
+
+    if is_audit_mode:
+        project.node.comity("audit-mode", "start", "*/**")
+    log = project.materialize([both], raise_on_error=False)
+    assert ("before Comity saw the columns of out/b." in log) != is_audit_mode
+    assert len(project.node.reader().exports().exports) == (2 if is_audit_mode else 1)
+
+
 def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
     with pytest.raises(comity.WriteRefused, match="policy review"):
         project.write("out/mail", PEOPLE[["email"]])
@@ -226,3 +299,36 @@ def test_exec_warns_about_an_unclassified_output(project):
     bench.intent.write_text(f'step = "copy"\ncode = ["work.py"]\npurpose = "study"\n{output}')
     bench.work.write_text("import os\nopen(os.environ['COMITY_OUTPUT_MADE'], 'w').write('email\\na\\n')")
     assert find_unclassified(bench.run().errors) == ["renamed"]
+
+
+LAUNCHED = """
+import dagster as dg
+import pandas as pd
+from comity.dagster_bridge import govern
+
+@dg.asset
+def people():
+    return pd.DataFrame({"email": ["zorb@mail.example"]})
+
+@dg.asset
+def renamed(people):
+    return people
+
+defs = dg.Definitions(assets=[people, renamed], executor=dg.in_process_executor)
+GOVERN
+"""
+
+
+@pytest.mark.slow
+def test_a_run_that_passed_the_launch_gate_warns_about_an_unclassified_asset(project):
+    line = f'govern(defs, home="{project.node.home}", purpose="study", code_root="{project.folder}")'
+    with launching(project.folder, project.node, line, LAUNCHED) as runs:
+        run = runs.submit("people", "renamed")
+        runs.turn()
+        assert list(runs.launched) == [run]
+        assert runs.told(run)
+        definitions = runpy.run_path(str(project.folder / "launched_definitions.py"))["defs"]
+        job = InMemoryJob(definitions.resolve_implicit_global_asset_job_def())
+        assert execute_run(job, runs.run(run), runs.instance).success
+        log = "\n".join(entry.user_message for entry in runs.instance.all_logs(run))
+    assert find_unclassified(log) == project.list_unclassified() == ["renamed"]

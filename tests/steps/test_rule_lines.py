@@ -291,7 +291,7 @@ def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(nor
 )
 def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
     write(f'{MASK}\ndrop = ["gone", "notes"]', text=POLICY.replace("export", "feed"))
-    assert "now: drop patient_id, gone, notes, *email, but not email\n" in north.says(
+    assert "now: drop patient_id, gone, notes, *email (except email)\n" in north.says(
         "policy", "publish", "--yes"
     )
     exported(comity.Asset("feed", columns=columns))

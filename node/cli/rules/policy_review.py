@@ -43,7 +43,7 @@ from comity.node.coalition.presence_flags import propose_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
 from comity.node.coalition.warnings import FileWarning
-from comity.node.facts.export_entries import has_wildcard
+from comity.node.facts.export_entries import EXCEPTION, RETIRED, has_wildcard
 from comity.node.home.private_files import write_file
 from comity.node.messages.escaping import word
 from comity.node.signing.hand import Hand
@@ -241,7 +241,7 @@ def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
 def _review_of(export: ExportState, policy: PolicyText) -> _Review:
     entry = policy.entry_for(export.asset)
     lacks_entry = export.kind == "unplaced" and "*" in AssetName.of_id(entry.get("pattern", "*/*")).path
-    stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] == "internal"
+    stays = export.kind == "unplaced" and not lacks_entry and entry["data_class"] in ("internal", EXCEPTION)
     if stays or entry.get("keep") == ["*"]:
         return _Review(export, [], lacks_entry=False, lacks_list=False)
 
@@ -319,6 +319,7 @@ def _list(
         "unread": exports.unread,
         "elsewhere": elsewhere,
         "unclassified": exports.unclassified,
+        "inactive": exports.inactive,
         "warnings": shadowed,
     }
     show(value, at.as_json, say)
@@ -360,7 +361,18 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
             continue
         what = f"{assets_as_written(asset)} has personal columns ({first_of(columns)}), and no governed step reads it"
         out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
+    if exports.inactive:
+        names = first_of([AssetName.of_id(asset).written_path for asset in exports.inactive])
+        out.print(
+            f"Skipped as deleted or renamed (entry removed or retired): {names}. To export one again, give it an"
+            f' entry with data_class = "{OUTGOING}".'
+        )
     undecided = [review.name for review in reviews if review.is_undecided]
+    if undecided or exports.unclassified:
+        out.print(
+            "If an undecided or unclassified asset no longer exists, give it an exact entry above the wildcards with"
+            f' only data_class = "{RETIRED}" and keep = [], and publish the policy.'
+        )
     if undecided:
         out.print(f"Undecided: {first_of(undecided)}. No undecided column leaves in a closed export.")
     elif not any(review.export.columns or review.export.is_unseen for review in reviews):
@@ -392,7 +404,8 @@ def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bo
     for column in (column for column in review.columns if column.decision != UNDECIDED):
         for line in ("keep", "plain") if column.decision == "plain" else (column.decision,):
             lines[line].append(column.name)
-    policy.decide(review.export.asset, lines)
+    if lines or review.export.kind != "unlisted":
+        policy.decide(review.export.asset, lines)
 
 
 def _is_accepted(out: Console, review: _Review) -> bool:

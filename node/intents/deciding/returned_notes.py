@@ -12,7 +12,7 @@ from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
-from comity.node.facts.exports import is_closed, kind_in, lacks_entry
+from comity.node.facts.exports import has_exact_entry, is_closed, kind_in, lacks_entry
 from comity.node.facts.returned_columns import note_of
 from comity.node.facts.unclassified_assets import (
     check_observed_columns,
@@ -63,6 +63,7 @@ def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns
         own_writes=[call[:NAME_BYTES_MAX] for call in form.own_writes[:OWN_WRITES_MAX]],
         reader=earlier.reader if earlier is not None else "unknown",
         warnings=[],
+        exact_entry_in=[other.name for other in core.coalitions.present() if has_exact_entry(other, asset)],
     )
     _save(core, note)
     return ReturnedColumns(asset, names, warnings=check_observed_columns(core, note))

@@ -62,7 +62,9 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
     assert lint(source, PEOPLE, export) == {}
     assert "renamed" not in lint(source, PEOPLE)["entry_stale"]
     problems = lint(source, PEOPLE, MadeTable("acme", parents=["people"]))
-    assert "likely renamed to acme" in problems["entry_stale"]
+    assert "renamed" not in problems["entry_stale"]
+    same_columns = MadeTable("acme", parents=["people"], columns=["ward", "login", "email"])
+    assert "likely renamed to acme" in lint(source, PEOPLE, same_columns)["entry_stale"]
     assert "may have personal columns (email)" in problems["asset_unclassified"]
     wider = MadeTable(
         "partner_export",
@@ -71,6 +73,34 @@ def test_lint_reports_deleted_and_renamed_exports_and_undecided_columns(tmp_path
         sources={"login": ["email"]},
     )
     assert "columns: login (kept, but personal), age (" in lint(source, PEOPLE, wider)["column_undecided"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "renamed"),
+    [
+        (["empty_export", "partner_export", "eu_export"], "partner_customers", ["partner_export"]),
+        (["acme_export", "acme_eu_export"], "acme_eu_export_v2", ["acme_eu_export"]),
+        (["export_1", "export_2"], "export_3", []),
+        (["empty_export"], "customers", []),
+    ],
+)
+def test_an_asset_is_the_rename_of_at_most_one_entry(tmp_path, old, new, renamed):
+    source = propose(tmp_path, [PEOPLE, *(MadeTable(f"shop/marts/{name}") for name in old)])
+    tables = [PEOPLE, MadeTable(f"shop/marts/{new}", parents=["people"])]
+    problems = ProjectComparison(source, tables, (), "a.example").find_problems()
+    patterns = [problem["message"].split()[1] for problem in problems if "renamed" in problem["hint"]]
+    assert patterns == [f"*/shop/marts/{name}" for name in renamed]
+
+
+def test_a_retired_entry_is_reported_only_if_its_asset_exists(tmp_path):
+    export, file = MadeTable("partner_export"), tmp_path / "policy.toml"
+    propose(tmp_path, [export], lines="keep = []")
+    file.write_text(
+        file.read_text().replace('[]\ndata_class = "outgoing"', '[]\ndata_class = "internal/retired"')
+    )
+    assert lint(read_policy(file)) == {}
+    assert "still exists" in lint(read_policy(file), export)["column_undecided"]
+    comity("policy", "lint", file, "--strict")
 
 
 @pytest.mark.parametrize(

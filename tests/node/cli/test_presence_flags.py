@@ -27,9 +27,11 @@ def test_the_review_exempts_only_boolean_flags_and_they_are_still_searched():
 
         with pytest.raises(comity.StepError, match="boolean flag"):
             export(table)
-        north.says(
+        output = north.says(
             "policy", "review", "--yes", "--policy", here.site("home", text, PERSONAL_RULE) / "policy.toml"
         )
+        assert "values are searched either way" in output
         assert export(table) == ["days", "has_email", "isValidEmail"]
-        with pytest.raises(comity.StepError, match=r"1 e-mail address.*`keep_personal`"):
+        with pytest.raises(comity.StepError, match=r"1 e-mail address.*`keep_personal`") as caught:
             export(table.assign(has_email="ada@mail.example"))
+        assert "`plain = " not in str(caught.value)

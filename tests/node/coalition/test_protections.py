@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.protections import Comparison
 from comity.protocol.bodies.governance import AssetRule, Release
 from world import policy_body
@@ -34,3 +35,12 @@ def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before,
     policies = (policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
     lost = Comparison(*policies).lost(f"{SOUTH}/export")
     assert lost == ["limit its copies for partners"] * is_lost
+
+
+def test_a_lost_withdrawal_period_is_not_stated_as_a_promise(tmp_path):
+    file, policies = tmp_path / "policy.toml", []
+    for line in ('without_listed = { id = { list = "gone", within_days = 30 } }', ""):
+        file.write_text(f'name = "main"\n[[assets]]\npattern = "*/export"\ndata_class = "internal"\n{line}\n')
+        policies.append(read_policy(file).policy)
+    (lost,) = Comparison(*policies).lost(f"{SOUTH}/export")
+    assert lost.endswith("gone, with withdrawals taking effect within 30 days")
