@@ -88,6 +88,8 @@ def _starts(text: TextBytes) -> Any:
     starts = starts[~is_time & (before != ord("+"))]
     before = signs[starts - 1]
     is_fraction = digit[starts - 2] & ((before == ord(".")) | (before == ord("-")))
+    # A Unicode hyphen continues a number only if it also separates the next groups.
+    is_fraction &= ~text.unicode_hyphen[starts - 1] | text.unicode_hyphen[starts + 4]
     # Such as the second group of an IBAN.
     is_later_group = (before == ord(" ")) & ~digit[starts + 4] & digit[starts - 2] & digit[starts - 3]
     is_later_group &= text.in_word[starts - 4] & text.in_word[starts - 5] & ~text.in_word[starts - 6]
@@ -100,10 +102,9 @@ def _read_numbers(text: TextBytes, starts: Any, layout: str) -> Any:
     if not len(starts):
         return np.zeros(0, "uint64")
     if not layout.isdigit():
-        # A UUID goes on.
-        starts = starts[
-            (text.signs[starts + len(layout)] != ord("-")) | ~text.in_word[starts + len(layout) + 1]
-        ]
+        # Skip the start of a longer ID. Programs write those with ASCII hyphens.
+        ends = starts + len(layout)
+        starts = starts[(text.signs[ends] != ord("-")) | text.unicode_hyphen[ends] | ~text.in_word[ends + 1]]
     if wide_gap := re.search("  +", layout):
         # Skip the later groups of a longer number. Rows must not affect each other.
         before = [text.signs[starts - distance] >= ord(" ") for distance in range(1, len(wide_gap[0]) + 1)]

@@ -14,11 +14,17 @@ from typing import Any, Final
 
 from comity.node.client.column_forms import ContactKind
 
+ROW_SEPARATOR: Final = "\0"
+"""Separates texts that are searched together. Unlike a line break, it is never part of a finding."""
+UNICODE_HYPHENS: Final = "\u2010\u2011"
+IBAN_LABELS: Final = ("iban", "ibannr", "account", "acct", "konto", "kontonr", "compte", "conto", "cuenta")
+"""An IBAN may directly follow these words. After other letters, it is more likely the end of an ID."""
+
 _FULL_WIDTH_OFFSET: Final = 0xFEE0
 _ASCII_EQUIVALENTS: Final = {
     **dict.fromkeys(map(chr, range(0x2000, 0x2010)), " "),
     **dict.fromkeys("\xa0\xad\u202f\u205f\u2060\u3000", " "),
-    **dict.fromkeys("\u2010\u2011", "-"),
+    **dict.fromkeys(UNICODE_HYPHENS, "-"),
     # Unlike a hyphen, a dash does not join the words on either side.
     **dict.fromkeys("\u2012\u2013\u2014\u2015\u2212", " "),
     **{chr(ord(char) + _FULL_WIDTH_OFFSET): char for char in f"{ascii_letters}0123456789@+()./-"},
@@ -29,20 +35,29 @@ _ESCAPED_TYPOGRAPHIC: Final = r"\\u(00[aA][0dD]|200|201[0-5]|20[25][fF]|2060|221
 
 _WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[bfnrt]|\\u....)"
 _WORD_START_OUTSIDE_UUID: Final = r"(^-?|[^0-9A-Za-z-]|[^0-9A-Fa-f]-|\\[bfnrt]-?|\\u....-?)"
+_IBAN_LABEL: Final = re.sub("[a-z]", lambda char: f"[{char[0]}{char[0].upper()}]", "|".join(IBAN_LABELS))
+"""The engines have no common flag for case-insensitive matching."""
+_GAP: Final = "[^!-,0-~]"
+"""Covers whitespace, hyphens, dots, and slashes, without escapes that differ between engines."""
 CANDIDATES: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
     "telephone numbers": r"(\+|\\u002[bB]) ?[(]?[1-9]([^0-9A-Za-z]*[0-9]){8}",
     "IBANs": (
         _WORD_START
-        + "[A-Za-z]{2}[0-9]{2}( *[0-9A-Za-z]){11}|"
+        + "[A-Za-z]{2}[0-9]{2}([^!-~]*[0-9A-Za-z]){11}|"
+        + f"({_IBAN_LABEL})[A-Za-z]{{2}} ?[0-9]{{2}}|"
         + _WORD_START_OUTSIDE_UUID
-        + "([A-Za-z]{2}[ .-]?[0-9]{2}([ .-]+[0-9A-Za-z]{4}){2}[ .-]"
-        + "|[A-Z]{2}([0-9]{2}[ .-]| [0-9]{2})([ .-]*[0-9A-Za-z]){11})"
+        + f"([A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}+[0-9A-Za-z]{{4}}){{2}}{_GAP}"
+        + f"|[A-Z]{{2}}([0-9]{{2}}[ .-]| [0-9]{{2}})({_GAP}*[0-9A-Za-z]){{11}})"
     ),
     "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{2}[ -]?[0-9]{7}|[ .-]+[0-9]{3,6}[ .-]+[0-9]{3})",
 }
 """Each normalized row with a finding matches the pattern of its kind, in RE2, Java, PostgreSQL, and Snowflake."""
-ANY_CANDIDATE: Final = "|".join([*CANDIDATES.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC])
+_ESCAPED_IBAN: Final = _WORD_START + rf"[A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}*[0-9A-Za-z]){{0,10}}{_GAP}*\\"
+"""The start of an IBAN, up to a JSON escape that may stand for a line break or a slash."""
+ANY_CANDIDATE: Final = "|".join(
+    [*CANDIDATES.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC, _ESCAPED_IBAN]
+)
 """Engines don't normalize text, so they also return every row that `normalize_typography` would change."""
 LOOKALIKES: Final[Mapping[ContactKind, str]] = {
     "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
@@ -80,6 +95,19 @@ _AMBIGUOUS_TELEPHONE: Final = re.compile(
 )
 """A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number. After a
 possible left operand, the country code must stand apart, and no operator may follow it."""
+_PLUS_AFTER_LETTER: Final = re.compile(r"\+(?<=[A-Za-z]\+)")
+_TELEPHONE_LABEL: Final = re.compile(
+    r"(?:(?<![A-Za-z])|(?<=[a-z]{2})(?=[A-Z]))"
+    r"(?i:t[eé]l|tlf|t[eé]l[eé](?:phone|fon[eo]?|foon|fax)|ph|(?:cell)?phone|fon|fax|mob|mobile?|m[oó]vil|cell"
+    r"|handy|gsm|sms|whatsapp|call|contact|kontakt|hotline)(?i:nr|no|number|nummer)?\Z"
+)
+"""A whole word or the last part of a camel-case name, so neither `hotel` nor `iPhone`."""
+_LABEL_CHARS_MAX: Final = len("telephonenumber")
+_SPACED_AFTER_WORD: Final = re.compile(
+    r"(?<=[^\W\d_]{2}[a-z])(?<!utc|gmt)\+[0-9]{1,3}"
+    r"(?!(?: [0-9]{3})++(?! ?[0-9])| [0-9]{4}[./-][0-9]{2}[./-]| [0-9]{2}[./-][0-9]{2}[./-][0-9]{4}) \(?[0-9]"
+)
+"""A country code that stands apart after any word, unless it starts an amount or precedes a date."""
 _DECIMAL: Final = re.compile(r"[0-9]++\.[0-9]++(?!\.).*|[^.]*\.[0-9]{1,3}+(?![0-9])[^.]*")
 _LEFT_OPERAND: Final = re.compile(r"[0-9A-Za-z)] \+ ")
 _AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
@@ -89,17 +117,25 @@ _AMOUNT_DIGITS_MAX: Final = 9
 """A signed number below a billion is taken for an amount."""
 
 _IBAN: Final = re.compile(
-    r"\b[A-Za-z]{2}(?=([ .-]?(?!0[01]|99)[0-9]{2}(?:[ .-]{0,3}[0-9A-Za-z]){11,31}))", re.ASCII
+    r"\b[A-Za-z]{2}(?=([ .-]?(?!0[01]|99)[0-9]{2}(?:[ ./\n-]{0,3}[0-9A-Za-z]){11,31}))", re.ASCII
 )
 """Check digits lie between 02 and 98."""
 _IBAN_LAYOUT: Final = re.compile(
-    r"\w{4}[\w ]+|(?<![0-9A-Fa-f]-)(?:"
-    r"\w\w[ .-]?\d\d(?:[ .-]+\w{4})+(?:[ .-]+\w{1,3})?"
-    r"|[A-Z]{2}\d\d[ .-].+"
-    r"|(?!NO)[A-Z]{2} [\w ]+)"
+    r"\w{4}[\w \n]+|(?<![0-9A-Fa-f]-)(?:"
+    r"\w\w[ .-]?\d\d(?:[ .\n-]+\w{4})+(?:[ .\n-]+\w{1,3})?"
+    r"|(?<!/)\w{4}(?:[ /\n]+\w{4})+(?:[ /\n]+\w{1,3})?"
+    r"|[A-Z]{2}\d\d[ .-][^/]+"
+    r"|(?!NO)[A-Z]{2} [\w \n]+)"
 )
 """Punctuation or a detached country code requires groups of four, or capitals. This rules out UUIDs, and phrases such
-as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid check digits."""
+as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid check digits. Slashes require
+groups of four that don't continue a path."""
+_ATTACHED_LABEL: Final = re.compile(
+    rf"(?:iban|(?:{'|'.join(IBAN_LABELS)})(?!no))(?=[a-z]{{2}} ?[0-9]{{2}})|(?<=[0-9])(?:bic|swift)",
+    re.IGNORECASE | re.ASCII,
+)
+"""The `no` in `accountno123` means number, not Norway."""
+_LINE_BREAK: Final = re.compile(r" *[\t-\r][\t-\r ]*")
 _HEX: Final = re.compile(r"[0-9A-F]+")
 _AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
 _IBAN_MODULUS: Final = 97
@@ -135,7 +171,20 @@ def _domain_in(text: str) -> str:
     return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
 
 
+def _detach_plus_signs(text: str) -> str:
+    """Separate each plus sign from the preceding word, unless it could belong to a sum, a URL, or Base64."""
+    find_label = cache(_TELEPHONE_LABEL.search)
+
+    def detach(plus: re.Match[str]) -> str:
+        before = text[max(0, plus.start() - _LABEL_CHARS_MAX) : plus.start()]
+        word = before.removeprefix(before.rstrip(ascii_letters + "éÉóÓ"))
+        return ":+" if find_label(word) or _SPACED_AFTER_WORD.match(text, plus.start()) else "+"
+
+    return _PLUS_AFTER_LETTER.sub(detach, text)
+
+
 def _find_telephone_numbers(text: str) -> Iterator[str]:
+    text = _detach_plus_signs(text)
     yield from _find_clear_numbers(text)
     parse = cache(_parse_ambiguous_number)
     for match in _AMBIGUOUS_TELEPHONE.finditer(text):
@@ -209,7 +258,8 @@ def _is_assigned(digits: str) -> bool:
 
 def _ibans(text: str) -> Iterator[str]:
     is_iban = cache(_is_iban)
-    for match in _IBAN.finditer(text.replace("_", "\n")):
+    text = _LINE_BREAK.sub("\n", _ATTACHED_LABEL.sub(r" \g<0> ", text))
+    for match in _IBAN.finditer(text.replace("_", ROW_SEPARATOR)):
         if not (length := _iban_length(match[0])):
             continue
         words, number, end = re.finditer(r"\w+", match[1]), match[0], match.end()

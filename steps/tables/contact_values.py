@@ -27,7 +27,14 @@ from comity.steps.tables.column_values import (
     sample_of,
     spelled,
 )
-from comity.steps.tables.contact_texts import ANY_CANDIDATE, CANDIDATES, FINDERS, LOOKALIKES, compared
+from comity.steps.tables.contact_texts import (
+    ANY_CANDIDATE,
+    CANDIDATES,
+    FINDERS,
+    LOOKALIKES,
+    ROW_SEPARATOR,
+    compared,
+)
 from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000
@@ -117,13 +124,13 @@ def _blocks(cells: Any) -> Iterator[Any]:
 
 
 def _candidates(pieces: Any, kind: ContactKind) -> str:
-    """The distinct pieces that may be of a kind, as the lines of one text."""
+    """The distinct pieces that may be of a kind, joined into one text."""
     if not len(pieces):
         return ""
     pieces = pc.unique(pieces)
     pieces = pieces.filter(pc.invert(pc.match_substring_regex(pieces, LOOKALIKES[kind])))
     lines: list[bytes] = pieces.filter(pc.match_substring_regex(pieces, CANDIDATES[kind])).to_pylist()
-    return b"\n".join(lines).decode(errors="replace")
+    return ROW_SEPARATOR.encode().join(lines).decode(errors="replace")
 
 
 def _holding_text(cells: Any) -> Any:

@@ -10,12 +10,19 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables.arrow import pa, pc
-from comity.steps.tables.contact_texts import normalize_typography
+from comity.steps.tables.contact_texts import (
+    IBAN_LABELS,
+    ROW_SEPARATOR,
+    UNICODE_HYPHENS,
+    normalize_typography,
+)
 
 _MARGIN: Final = 32
-"""Line breaks before and after the rows, so that each byte has neighbours. The longest look ahead is 26 bytes."""
+"""Row separators before and after the rows, so that each byte has neighbours. The longest look ahead is 26 bytes."""
 _IBAN_CHARS_MIN: Final = 15
 """Norway has the shortest IBANs."""
+_SEPARATOR: Final = ROW_SEPARATOR.encode()
+_LABEL_ENDINGS: Final = np.array([label[-4:] for label in IBAN_LABELS], "S4").view("uint32")
 _SPACE: Final = ord(" ")
 _TYPOGRAPHIC_LEAD_BYTES: Final = b"\xc2\xe2\xe3\xef"
 """In UTF-8, each character that `normalize_typography` replaces starts with one of these bytes."""
@@ -26,12 +33,14 @@ class TextBytes:
 
     def __init__(self, rows: Any) -> None:
         lines = pa.LargeListArray.from_arrays([0, len(rows)], rows)
-        joined = pc.binary_join(lines, pa.scalar(b"\n", pa.large_binary()))[0].as_py()
-        self.data = b"".join((b"\n" * _MARGIN, _unescaped(joined), b"\n" * _MARGIN))
+        joined = pc.binary_join(lines, pa.scalar(_SEPARATOR, pa.large_binary()))[0].as_py()
+        original = b"".join((_SEPARATOR * _MARGIN, _unescaped(joined), _SEPARATOR * _MARGIN))
+        self.data = _normalize(original)
         self.signs: Any = np.frombuffer(self.data, "uint8")
         self.digit = _among(self.signs, "0", "9")
         self.letter = _among(self.signs | _SPACE, "a", "z")
         self.in_word = self.digit | self.letter
+        self.unicode_hyphen = _mark_unicode_hyphens(original, self.signs)
 
     def places(self, *masks: tuple[int, Any]) -> Any:
         """The places at which all masks hold, each at its distance from the place."""
@@ -60,19 +69,26 @@ class TextBytes:
     def around_country_codes(self) -> Any:
         """Return the words that start with a country code and check digits, with the groups that follow."""
         letter, digit = self.letter, self.digit
-        places = self.places((-1, ~self.in_word), (0, letter), (1, letter), (2, ~letter), (3, digit))
+        may_precede = ~self.in_word
+        may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
+        places = self.places((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
+        preceding = np.lib.stride_tricks.sliding_window_view(self.signs, 4)[places - 4] | _SPACE
+        places = places[~letter[places - 1] | np.isin(preceding.ravel().view("uint32"), _LABEL_ENDINGS)]
+        is_in_path = (self.signs[places - 1] == ord("/")) & (self.signs[places + 4] == ord("/"))
+        places = places[~is_in_path]
         is_capital, in_word = self.signs[places] <= ord("Z"), self.in_word
         is_grouped = ~in_word[places + 5] & in_word[places + 9] & ~in_word[places + 10]
         places = places[digit[places + 2] | (digit[places + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):
             signs = self.signs[places + distance]
-            places = places[self.in_word[places + distance] | (signs == _SPACE) | _among(signs, "-", ".")]
-        return self._pieces(places, with_groups=True, joined=places + len("DE"))
+            places = places[self.in_word[places + distance] | _is_whitespace(signs) | _among(signs, "-", "/")]
+        return self._pieces(places, with_groups=True, joined=places + len("DE"), multiline=True)
 
-    def _pieces(self, places: Any, *, with_groups: bool, joined: Any = None) -> Any:
+    def _pieces(self, places: Any, *, with_groups: bool, joined: Any = None, multiline: bool = False) -> Any:
         """Return the words at some positions, as an Arrow array.
 
         A space ends a word, unless its position is in `joined` or, `with_groups`, at most 11 bytes after a digit.
+        With `multiline`, line breaks and tabs can separate groups too.
         """
         if not len(places):
             return pa.array([], pa.large_binary())
@@ -81,7 +97,7 @@ class TextBytes:
             is_near = self.digit.copy()
             for distance in (1, 2, 4, 4):
                 is_near[distance:] = is_near[distance:] | is_near[:-distance]
-            is_end &= ~(is_near & (self.signs == _SPACE))
+            is_end &= ~(is_near & (_is_whitespace(self.signs) if multiline else self.signs == _SPACE))
         if joined is not None:
             is_end[joined] &= self.signs[joined] != _SPACE
         ends: Any = np.flatnonzero(is_end)
@@ -97,8 +113,23 @@ def _among(signs: Any, first: str, last: str) -> Any:
     return signs - np.uint8(ord(first)) <= ord(last) - ord(first)
 
 
+def _is_whitespace(signs: Any) -> Any:
+    return (signs == _SPACE) | _among(signs, "\t", "\r")
+
+
+def _mark_unicode_hyphens(original: bytes, normalized: Any) -> Any:
+    """Return a mask of the normalized bytes that were Unicode hyphens."""
+    spaced = original
+    if len(original) != len(normalized):
+        for hyphen in UNICODE_HYPHENS:
+            spaced = spaced.replace(hyphen.encode(), b" ")
+    if len(spaced) == len(original):
+        return np.zeros(len(normalized), bool)
+    return np.frombuffer(_normalize(spaced), "uint8") != normalized
+
+
 def _unescaped(data: bytes) -> bytes:
-    """Decode JSON escapes and the `%40` of URLs, and normalize typography. Most text needs none of this."""
+    """Decode JSON escapes and the `%40` of URLs. Most text has neither."""
     if b"\\" in data:
         # JSON within JSON has doubled its backslashes, once or twice.
         data = data.replace(b"\\\\", b"\\").replace(b"\\\\", b"\\")
@@ -109,6 +140,10 @@ def _unescaped(data: bytes) -> bytes:
             data = escaped.decode("raw_unicode_escape", "replace").encode(errors="replace")
     if b"%" in data:
         data = data.replace(b"%40", b"@")
+    return data
+
+
+def _normalize(data: bytes) -> bytes:
     if any(byte in data for byte in _TYPOGRAPHIC_LEAD_BYTES):
         data = normalize_typography(data.decode(errors="replace")).encode()
     return data

@@ -46,6 +46,18 @@ def test_rows_do_not_run_together():
     assert findings([*CLEAN, *FINDINGS]) == Counter(FINDINGS.values())
 
 
+def test_an_iban_spans_lines_but_not_rows():
+    assert findings(["DE89 3704 0044\n0532 0130 00"]) == {IBAN: 1}
+    assert findings(["DE89 3704 0044", "0532 0130 00"]) == {}
+    assert findings(["DE89 3704 0044 0532\n", "0130 00 DE00370400440532013000"]) == {}
+
+
+@pytest.mark.parametrize("text", ["Anna+49 30 12345678", "homePhone+493012345678"])
+def test_a_phone_number_is_found_directly_after_a_word(text):
+    assert findings([text]) == {PHONE: 1}
+    assert findings([text], harmless=["+493012345678"]) == {}
+
+
 TEXTS = pa.array(["nothing", None, "to ada@mail.example"])
 
 
