@@ -26,9 +26,8 @@ def require_permitted_labels(flat: Any, layout: Layout | None, permitted: Permit
             raise index_error("has data but no name, so the policy cannot be applied to it")
     if permitted.columns or permitted.has_list or not layout.labels:
         return
-    words = [
-        part for parts in (layout.axes, *layout.labels.values()) for part in parts if isinstance(part, str)
-    ]
+    label_parts = [part for parts in layout.labels.values() for part in parts]
+    words = [part for part in (*layout.axes, *label_parts) if isinstance(part, str)]
     if not _are_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
         raise unwritable(
             "columns_not_named",

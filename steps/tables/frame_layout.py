@@ -148,15 +148,16 @@ def with_layout(table: Any, layout: Layout | None) -> Any:
     return table.replace_schema_metadata({**metadata, LAYOUT: msgspec.json.encode(layout)})
 
 
-def _encode_label(label: Any) -> list[_Label]:
+def _encode_label(label: object) -> list[_Label]:
     """Return the parts of a label, or an empty list for a string or an unsupported type."""
     if isinstance(label, str):
         return []
     with contextlib.suppress(*_LABEL_ERRORS):
+        name = str(label)
         parts = list(
-            map(_encode_part, cast("tuple[Any, ...]", label) if isinstance(label, tuple) else [label])
+            map(_encode_part, cast("tuple[object, ...]", label) if isinstance(label, tuple) else [label])
         )
-        if len(parts) <= _LEVELS_MAX and _spells(parts, str(cast("object", label))):
+        if len(parts) <= _LEVELS_MAX and _spells(parts, name):
             return parts
     return []
 
