@@ -192,14 +192,18 @@ def table_bytes(table: Table, form: Format) -> bytes:
     Raises:
         UnwritableError: the format cannot hold a column.
     """
-    sink = io.BytesIO()
     try:
-        if form == "csv":
-            return csv_cells.table_csv(table)
-        plain = in_schema(table, build_file_schema(table.schema, table))
-        pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
+        return _encode_table(table, form)
     except ARROW_ERRORS:
-        raise format_error(table.schema, form) from None
+        raise format_error(table, form) from None
+
+
+def _encode_table(table: Table, form: Format) -> bytes:
+    if form == "csv":
+        return csv_cells.table_csv(table)
+    sink = io.BytesIO()
+    plain = in_schema(table, build_file_schema(table.schema, table))
+    pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
     return sink.getvalue()
 
 
@@ -220,9 +224,27 @@ def in_schema(table: Table, schema: Any) -> Table:
     return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
-def format_error(schema: Any, form: Format) -> UnwritableError:
-    kinds = ", ".join(f"{field.name} {field.type}" for field in schema)
+def format_error(table: Table, form: Format) -> UnwritableError:
+    """Explain a failed write by finding the first column that also fails on its own."""
+    for position, field in enumerate(table.schema):
+        try:
+            _encode_table(table.select([position]), form)
+        except ARROW_ERRORS:
+            message = (
+                f"the column {field.name!r} cannot be written to a {form} file: {_suggest_conversion(field)}"
+            )
+            return unwritable("column_not_writable", message, column=field.name)
+    kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
     return unwritable("column_not_writable", f"no {form} file can hold all of {kinds}")
+
+
+def _suggest_conversion(field: Any) -> str:
+    kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+    if getattr(kind, "extension_name", "") == "pandas.interval":
+        return (
+            'it contains intervals. Convert it with .astype("string"), or pass labels= to pd.cut or pd.qcut'
+        )
+    return f"its type is {field.type}. Convert it to another type, such as string"
 
 
 @shows_no_value

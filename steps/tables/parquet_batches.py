@@ -56,7 +56,7 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
             for group in chain([first], parts):
                 writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
-        raise format_error(table.schema, "parquet") from None
+        raise format_error(pa.Table.from_batches([], table.schema), "parquet") from None
 
 
 def write_table(table: Table | Batches, file: BinaryIO) -> None:

@@ -297,7 +297,10 @@ def test_a_table_that_a_format_cannot_hold_shows_no_value(node: FakeNode, tmp_pa
     unions = arrow_asset(pa.table({"time": pa.UnionArray.from_sparse(kinds, values)}))
     assert run(node, tmp_path, released, decide=execute).success
     result = run(node, tmp_path, unions, decide=execute)
-    assert "no parquet file can hold all of time sparse_union" in failure(result, "released")[0]
+    assert (
+        "'time' cannot be written to a parquet file: its type is sparse_union"
+        in failure(result, "released")[0]
+    )
     assert SECRET not in said(result)
 
 

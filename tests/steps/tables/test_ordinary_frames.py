@@ -70,6 +70,26 @@ def test_a_frame_can_be_restricted(name):
     assert_same(restricted(frame, NO_IDS, keeps_class=True).value, frame)
 
 
+def test_pandas_itself_reads_the_flat_table():
+    flat = pd.read_parquet(io.BytesIO(write(FRAMES["pivot by integers"])))
+    assert list(flat) == ["ward", "2024", "2025"]
+
+
+def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
+    frame = pd.DataFrame({"n": [1, 2], "band": pd.cut([5, 99], [0, 10])})
+    with pytest.raises(UnwritableError, match=r"column 'band' .* intervals.*astype\(.string.\)"):
+        table_bytes(arrow_table(frame), "csv")
+    frame["band"] = frame["band"].astype("string")
+    bands = parse_table(table_bytes(arrow_table(frame), "csv"), "csv", as_arrow=False)["band"]
+    assert list(bands.isna()) == [False, True]
+
+
+def test_a_batched_write_reports_the_unsupported_column():
+    table = pa.table({"n": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
+    with pytest.raises(UnwritableError, match="column 'span' cannot be written"):
+        write_parquet(Batches(table.schema, iter([table])), io.BytesIO())
+
+
 def test_a_csv_file_has_the_index_as_columns():
     data = table_bytes(arrow_table(FRAMES["pivot by integers"]), "csv")
     assert list(parse_table(data, "csv", as_arrow=False)) == ["ward", "2024", "2025"]
