@@ -5,6 +5,7 @@ Rows pass through the node of a reader, which keeps none.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Annotated, Final
 
@@ -30,6 +31,7 @@ from comity.node.client.share_forms import (
     ShareState,
 )
 from comity.node.core.core import CoalitionCore
+from comity.node.core.service import Service
 from comity.node.facts.assets import asset_id, governs
 from comity.node.intents.work import fetches, shares
 from comity.node.intents.work.permitted_reads import decision_records
@@ -146,12 +148,14 @@ async def fetch(at: At, form: RangeForm) -> Response:
     """A range of the files of a step's inputs, as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))
     held, writer, ask = await at.service.call(fetches.file_request, at.core, form)
-    there = at.of(held.core)
-    answer = await _from_writer(there, writer, ask)
+    service, store_terms = at.service.of(held.core), partial(_store_terms, at.of(held.core), ask.permit)
+    answer = await _from_writer(service, writer, ask, store_terms)
     if isinstance(answer, ProblemFrame) and answer.code == "fetch_refused":
         # The records of a large step are larger than a range, so they are sent only to a writer that may lack them.
         records = await at.service.call(decision_records, held.core, held.permit)
-        answer = await _from_writer(there, writer, msgspec.structs.replace(ask, records=records))
+        answer = await _from_writer(
+            service, writer, msgspec.structs.replace(ask, records=records), store_terms
+        )
     if isinstance(answer, bytes):
         return Response(answer, media_type=BYTES)
     if answer.code == "permit_expired":
@@ -163,13 +167,27 @@ async def fetch(at: At, form: RangeForm) -> Response:
     raise Refused(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
-async def _from_writer(at: RequestContext, writer: str, ask: AskFiles) -> bytes | ProblemFrame:
+async def _store_terms(at: RequestContext, permit: bytes, node: str) -> None:
+    """Put a writer's recipient lists on disk before a step can derive anything from its rows."""
+    if not await at.surroundings.sharing.partner_terms.refresh(
+        at.service, at.surroundings.home, node, permit
+    ):
+        raise Refused(
+            TRANSFER_BROKEN, f"the share terms of {member_of(node)} could not be fetched and stored", 503
+        )
+
+
+async def _from_writer(
+    service: Service, writer: str, ask: AskFiles, on_success: Callable[[str], Awaitable[None]] | None = None
+) -> bytes | ProblemFrame:
     """The range from the first node of a writer that gives it, or else a node's problem.
+
+    Args:
+        on_success: called with the name of the node that sent the range.
 
     Raises:
         Refused: no node of the writer has answered.
     """
-    service, terms = at.service, at.surroundings.sharing.partner_terms
     problems: list[ProblemFrame] = []
     failure = RequestError(Reason.UNREACHABLE, writer)
     for name in service.connected_nodes_of(writer):
@@ -182,10 +200,8 @@ async def _from_writer(at: RequestContext, writer: str, ask: AskFiles) -> bytes 
         except DecodeError as exc:
             raise Refused("fetch_refused", f"the answer of {writer} is malformed: {exc}") from exc
         if problem is None:
-            # The recipient list has to be on disk before a step can derive anything from the rows.
-            if not await terms.refresh(service, at.surroundings.home, name, ask.permit):
-                text = f"the terms of the shares of {writer} could not be fetched and stored"
-                raise Refused(TRANSFER_BROKEN, text, 503)
+            if on_success is not None:
+                await on_success(name)
             return answer
         problems.append(problem)
     if problems:
