@@ -84,7 +84,9 @@ def _find_problem(
 ) -> str:
     reader, source = graph.get(child), graph.get(parent)
     mapping = graph.get_partition_mapping(child, parent)
-    keys = source.partitions_def.get_partition_keys() if source.partitions_def is not None else []
+    keys: Sequence[str] = (
+        source.partitions_def.get_partition_keys() if source.partitions_def is not None else []
+    )
     is_multi = isinstance(reader.partitions_def, dg.MultiPartitionsDefinition)
     needs_dimensions = isinstance(mapping, dg.MultiToSingleDimensionPartitionMapping) and not is_multi
     if needs_dimensions or isinstance(mapping, _STRUCTURED_MAPPINGS):

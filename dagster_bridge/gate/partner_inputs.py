@@ -86,7 +86,7 @@ def _merge_specs(declared: dg.AssetSpec, listed: dg.AssetSpec) -> dg.AssetSpec:
     metadata = {**listed.metadata, **declared.metadata}
     if declared.partitions_def is not None:
         metadata.pop(PARTITIONING, None)
-    return declared.replace_attributes(
+    return declared.replace_attributes(  # pyright: ignore[reportUnknownMemberType]
         metadata=metadata,
         partitions_def=declared.partitions_def or listed.partitions_def,
         group_name=declared.group_name or listed.group_name,
