@@ -214,7 +214,8 @@ def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
     findings = json.loads(command("node", "doctor", "--home", node.home, "--json", status=None).output)[
         "checks"
     ]
-    undecided, unread = (finding for finding in findings if finding["check"] == "exports")
+    # Depending on which tests have used this node, a finding about unclassified assets comes in between.
+    undecided, *_, unread = (finding for finding in findings if finding["check"] == "exports")
     assert (undecided["verdict"], undecided["command"]) == (
         "warning",
         f"comity policy review --home {node.home}",
