@@ -62,4 +62,14 @@ class StoreError(ComityError):
 
 
 class ConfigError(ComityError):
-    """The operator's input is wrong. The message names the file, the key and what is allowed."""
+    """The operator's input is wrong. The message names the file, the key and what is allowed.
+
+    Attributes:
+        command: a command that fixes the problem. It ends the message, and the CLI prints it on its own line.
+    """
+
+    command: str = ""
+
+    def __init__(self, *args: object, command: str = "") -> None:
+        super().__init__(*((f"{args[0]} {command}",) if command else args))
+        self.command = command

@@ -74,7 +74,10 @@ def naming(file: Path) -> Generator[None, None, None]:
     try:
         yield
     except ConfigError as exc:
-        raise exc if str(exc).startswith(str(file)) else ConfigError(f"{file}: {exc}") from exc
+        if str(exc).startswith(str(file)):
+            raise
+        problem = str(exc).removesuffix(f" {exc.command}") if exc.command else str(exc)
+        raise ConfigError(f"{file}: {problem}", command=exc.command) from exc
 
 
 def confirmed_afresh(question: str) -> bool:
@@ -100,6 +103,9 @@ def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
     if as_json:
         print_json({"error": {"code": code, "message": message, "hint": hint}})
     lines = message.split("\n") if exc.of_lines else [message]
+    if isinstance(exc, ConfigError) and exc.command:
+        problem = str(exc).removesuffix(f" {exc.command}")
+        lines = [invocation.as_typed(problem), f"  {invocation.as_typed(exc.command)}"]
     text = "\n".join(map(visible, lines))
     sys.stderr.write(f"comity: {text}\n" + (f"  {visible(hint)}\n" if hint else ""))
     raise typer.Exit(status_of(exc))
