@@ -4,7 +4,7 @@ import { codeName, el, facts, list, quoted, time, visible } from "./dom.js";
 import { hex, sha256, unhex } from "./records.js";
 import { row, sourceOf, subject } from "./sentence.js";
 import { get } from "./server.js";
-import { badge } from "./words.js";
+import { badge, formatStatus } from "./words.js";
 
 const ORCHESTRATOR = "comity-mcp";
 const COLUMNS_MAX = 12; // the details of a request name all
@@ -26,15 +26,15 @@ export async function statement({ body }, said) {
   if (body.run.orchestrator !== ORCHESTRATOR) return null;
   const known = said.statement && (await isSigned(said.statement, body));
   const opens = body.classes.every((group) => sourceOf(group.asset));
-  const tables = body.classes.map((group) => [codeName(sourceOf(group.asset) || group.asset), " with the columns ", row((group.columns ?? []).map(codeName), COLUMNS_MAX)]);
+  const tables = body.classes.map((group) => [codeName(sourceOf(group.asset) || group.asset), " with columns ", row((group.columns ?? []).map(codeName), COLUMNS_MAX)]);
   return el(
     "section",
     { class: "card", id: "statement" },
-    el("h2", {}, "The agent's SQL"),
-    known ? sql(said.statement.text, { id: "sql" }) : el("p", { class: "failed" }, "The SQL cannot be shown. The requester's node is offline, no longer has it, or keeps it because it names internal data."),
-    el("h2", {}, opens ? "Tables that are opened" : "The table that is made"),
+    el("h2", {}, "SQL submitted by the agent"),
+    known ? sql(said.statement.text, { id: "sql" }) : el("p", { class: "failed" }, "The SQL is unavailable. The requester's node is offline, no longer stores the SQL, or is withholding it because it references internal data."),
+    el("h2", {}, opens ? "Tables the agent can query" : "Table to be created"),
     list(tables, { id: "tables" }),
-    opens ? el("p", {}, "Your approval also counts for the agent's further queries on these versions of the tables, unless somebody signs as the reviewer or author of this SQL. The rules may still leave out columns and rows.") : null,
+    opens ? el("p", {}, "Your approval also covers the agent's later queries on the same table versions, unless someone signs as the reviewer or author of this SQL. The rules may still withhold columns and rows.") : null,
   );
 }
 
@@ -46,47 +46,47 @@ export async function agents(rest) {
   return {
     title: "Agents",
     data: { all },
-    content: [el("h1", { id: "title", tabindex: "-1" }, "Agents"), list(all.map(line), { id: "agents" }) || el("p", { class: "lead" }, "No agent has a credential.")],
+    content: [el("h1", { id: "title", tabindex: "-1" }, "Agents"), list(all.map(line), { id: "agents" }) || el("p", { class: "lead" }, "No credentials have been issued to agents.")],
   };
 }
 
-const state = (words) => badge(words === "in force" ? "counts" : "away", words);
+const state = (words) => badge(words === "in force" ? "counts" : "away", formatStatus(words));
 const delegator = (each) => (each.delegators.length ? each.delegators.map((name, i) => [i ? ", under " : "", subject(name)]) : each.member);
 
 function agent(said) {
-  const intents = said.intents.map((intent) => [time(intent.at), " ", el("a", { href: `#/intent/${intent.intent}` }, row(intent.assets.map(({ asset }) => codeName(asset)))), `: ${intent.standing}`]);
+  const intents = said.intents.map((intent) => [time(intent.at), " ", el("a", { href: `#/intent/${intent.intent}` }, row(intent.assets.map(({ asset }) => codeName(asset)))), `: ${formatStatus(intent.standing)}`]);
   return {
     title: "Agent",
     data: said,
     content: [
       el("h1", { id: "title", tabindex: "-1" }, subject(said.agent, "agent"), " ", state(said.state)),
-      el("p", { class: "commands" }, "Its organization stops it with ", el("code", {}, `comity agent suspend ${said.agent}`)),
-      el("h2", {}, "Delegated to it"),
+      el("p", { class: "commands" }, "To suspend this agent, its organization can run: ", el("code", {}, `comity agent suspend ${said.agent}`)),
+      el("h2", {}, "Delegated permissions"),
       said.credentials.filter((each) => each.current || each.state === "replaced").map(delegation),
       el("h2", {}, "Tool calls"),
-      list(said.calls.map(call), { id: "calls" }) || el("p", {}, "Your node knows no call of a tool. It only knows those of its own organization's agents."),
+      list(said.calls.map(call), { id: "calls" }) || el("p", {}, "No tool calls are recorded. Your node records calls only for your own organization's agents."),
       said.next ? el("p", {}, el("a", { href: placeOf(said.agent, said.next), id: "older" }, "Older calls")) : null,
-      intents.length ? [el("h2", {}, "Its other requests"), list(intents, { id: "intents" })] : null,
+      intents.length ? [el("h2", {}, "Other requests"), list(intents, { id: "intents" })] : null,
     ],
   };
 }
 
 function delegation(each) {
-  const patterns = (some) => (some.length ? row(some.map(codeName)) : "nothing");
+  const patterns = (some) => (some.length ? row(some.map(codeName)) : "none");
   return el(
     "div",
     { class: "card delegation" },
     facts(
-      ["by", delegator(each)],
-      ["in", codeName(each.coalition_name)],
-      ["state", each.state, each.suspended_until ? [" until ", time(each.suspended_until)] : null,
-        each.state === "in force" && each.unconfirmed ? ", but waits for comity node restore --confirm" : null],
-      ["reads", patterns(each.reads)],
-      ["makes", patterns(each.makes)],
-      ["for", each.purposes.length ? patterns(each.purposes) : "any purpose"],
-      ["until", time(each.not_after)],
-      each.requests_max ? ["requests a day", String(each.requests_max)] : null,
-      each.rows_max ? ["rows an answer", String(each.rows_max)] : null,
+      ["Delegated by", delegator(each)],
+      ["Coalition", codeName(each.coalition_name)],
+      ["Status", formatStatus(each.state), each.suspended_until ? [" until ", time(each.suspended_until)] : null,
+        each.state === "in force" && each.unconfirmed ? ", but paused until the operator runs comity node restore --confirm" : null],
+      ["Can read", patterns(each.reads)],
+      ["Can create", patterns(each.makes)],
+      ["Purposes", each.purposes.length ? patterns(each.purposes) : "any"],
+      ["Expires", time(each.not_after)],
+      each.requests_max ? ["Requests per day", String(each.requests_max)] : null,
+      each.rows_max ? ["Rows per response", String(each.rows_max)] : null,
     ),
   );
 }
@@ -101,7 +101,7 @@ function call(each) {
     Object.entries(others).map(([name, value]) => [", ", codeName(`${name}: ${typeof value === "string" ? value : JSON.stringify(value)}`)]),
     `: ${each.outcome}`,
     each.code ? [", ", quoted(each.detail || each.code)] : null,
-    each.version ? [", ", el("a", { href: `#/lineage/${each.version}` }, `made ${rows}`)] : each.rows ? `, got ${rows}` : null,
+    each.version ? [", ", el("a", { href: `#/lineage/${each.version}` }, `wrote ${rows}`)] : each.rows ? `, returned ${rows}` : null,
     each.tables.length ? [", from ", row(each.tables.map(codeName))] : null,
     each.intents.map((intent) => [" (", el("a", { href: `#/intent/${intent}` }, "request"), ")"]),
     text ? sql(text) : null,

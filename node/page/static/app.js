@@ -12,6 +12,7 @@ import { overview } from "./overview.js";
 import { questions } from "./questions.js";
 import { report } from "./report.js";
 import { result } from "./result.js";
+import { formatError } from "./sentence.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
 import { uses } from "./uses.js";
@@ -137,7 +138,7 @@ function failed(error) {
   say(error.message);
   // What was shown stays where only a look at it again has failed.
   if (shown === "")
-    replace(main, el("h1", { id: "title", tabindex: "-1" }, "This cannot be shown"), el("p", { class: "failed", id: "outcome" }, error.message), error.hint ? el("p", {}, error.hint) : null);
+    replace(main, el("h1", { id: "title", tabindex: "-1" }, "Could not load this page"), el("p", { class: "failed", id: "outcome" }, error.message), error.hint ? el("p", {}, error.hint) : null);
 }
 
 function say(words) {
@@ -178,21 +179,21 @@ function ended() {
   replace(
     main,
     el("h1", { id: "title", tabindex: "-1" }, "Signed out"),
-    el("p", {}, "You are not signed in, or the session has ended. Ask the person who runs your organization's node for a new link. Open it within two minutes: it works once."),
-    el("p", { class: "commands" }, "This command prints a link: ", el("code", {}, "comity page")),
+    el("p", {}, "You are not signed in, or your session has expired. Ask your organization's node operator for a new sign-in link. A link can be used only once and expires after two minutes."),
+    el("p", { class: "commands" }, "To create a link, the operator runs: ", el("code", {}, "comity page")),
   );
 }
 
 /** Offer the provider. A person who was logged in goes there at once, and comes back to the same view and draft. */
 function offerLogin() {
   putAside(state);
-  const go = (silent) => logIn(silent).catch((error) => say(`${error.message}. ${error.hint || ""}`));
+  const go = (silent) => logIn(silent).catch((error) => say(formatError(error)));
   replace(
     main,
     el("h1", { id: "title", tabindex: "-1" }, "Signed out"),
-    el("p", {}, "You are not signed in, or the session has ended."),
+    el("p", {}, "You are not signed in, or your session has expired."),
     el("p", { class: "actions" }, el("button", { id: "login", class: "primary", on: { click: () => go(false) } }, "Sign in")),
-    el("p", { class: "commands" }, "The person who runs your organization's node can also print a link: ", el("code", {}, "comity page")),
+    el("p", { class: "commands" }, "Your organization's node operator can also create a sign-in link by running: ", el("code", {}, "comity page")),
   );
   if (!mayLeave || document.hidden || !mayRenew()) return;
   mayLeave = false;
@@ -216,7 +217,7 @@ async function watch() {
         ended();
         return;
       }
-      if (!stop.signal.aborted) say("The node does not answer. This page tries again.");
+      if (!stop.signal.aborted) say("The node is not responding. Retrying automatically.");
     }
     document.removeEventListener("visibilitychange", hide);
     await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
@@ -242,7 +243,7 @@ function unsafe() {
   replace(
     main,
     el("h1", { id: "title", tabindex: "-1" }, "This connection is not encrypted"),
-    el("p", {}, "Your browser signs only on an encrypted page. Open it at ", el("a", { href: there, id: "safe" }, there.replace(/#.*/, "")), "."),
+    el("p", {}, "Your browser can sign only over an encrypted connection. Open this page at ", el("a", { href: there, id: "safe" }, there.replace(/#.*/, "")), "."),
   );
 }
 
@@ -270,7 +271,7 @@ async function begin() {
     } else if (isBack) await comeBack();
   } catch (error) {
     // A person who opens a used link again, or one that somebody made up, keeps the session that there is.
-    refused = `${error.message}. ${error.hint || ""}`;
+    refused = formatError(error);
   }
   const aside = takeUp();
   if (aside?.answer || aside?.said) [state, place, wanted] = [aside, location.hash, aside.answer === "decline" ? "reason" : "title"];

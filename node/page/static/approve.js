@@ -6,10 +6,10 @@ import { inCoalition } from "./commands.js";
 import { codeName, el, facts, folded, id, list, localInput, quoted, time } from "./dom.js";
 import { labelled } from "./labelled.js";
 import { approval, declining, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
-import { made, row, subject } from "./sentence.js";
+import { formatError, made, row, subject, withPeriod } from "./sentence.js";
 import { get, post } from "./server.js";
 import { naming } from "./signing.js";
-import { badge, because, rules, stands, terms, vote, ways } from "./words.js";
+import { badge, because, formatStatus, rules, stands, terms, vote, ways } from "./words.js";
 
 const HOUR_S = 3600;
 const HOURS_MAX = 168; // as `comity approve --hours`: an intent is open for a week
@@ -42,17 +42,17 @@ export async function intent(intentId, key, state, again) {
     title: "Request",
     data: { ...said, state },
     content: [
-      el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Request to make ", made(shown.body.classes.map(slot), shown.header.member, shown.header.realm)),
-      may.length && !said.stopped && !said.outdated ? el("p", { class: "lead" }, "You are asked for your answer", inCoalition(), ".") : stands(said),
+      el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Request to create ", made(shown.body.classes.map(slot), shown.header.member, shown.header.realm)),
+      may.length && !said.stopped && !said.outdated ? el("p", { class: "lead" }, "This request needs your response", inCoalition(), ".") : stands(said),
       said.replaced_by ? null : [open && rules(said), because(said)],
       labelled(said.facts),
       await statement(shown, said),
       open && warnings(shown, said),
       named,
-      answer && el("section", { class: "card yours", "aria-label": "Your answer" }, answer),
+      answer && el("section", { class: "card yours", "aria-label": "Your response" }, answer),
       given(shown, said, reads ? null : key, state, again),
-      folded("whole", "The whole request, with technical details", asked(shown, said)),
-      folded("votes", "Votes, and what is missing", standing(said)),
+      folded("whole", "Full request and technical details", asked(shown, said)),
+      folded("votes", "Votes and missing requirements", standing(said)),
     ],
   };
 }
@@ -63,9 +63,9 @@ const slot = ({ asset, items }) => ({ asset, items: items.length, partitions: [i
 function warnings({ body }, said) {
   return list(
     [
-      ...further(body).map((name) => ["The request says something that this page cannot show: ", codeName(name), "."]),
-      ...Object.keys(said.votes).filter((member) => said.votes[member] === "refuse").map((member) => `${member} votes against it.`),
-      ...said.causes.filter((each) => each.code === "owner_departed").map((each) => `${each.message}.`),
+      ...further(body).map((name) => ["The request contains a field that the web UI cannot display: ", codeName(name), "."]),
+      ...Object.keys(said.votes).filter((member) => said.votes[member] === "refuse").map((member) => `${member} voted against this request.`),
+      ...said.causes.filter((each) => each.code === "owner_departed").map((each) => withPeriod(each.message)),
     ],
     { class: "problem", id: "warnings" },
   );
@@ -79,22 +79,22 @@ function asked(shown, said) {
   return [
     body.classes.map((group) => output(group, said, body.classes)),
     facts(
-      ["asked for by", codeName(body.requester)],
-      ["organization", codeName(header.member)],
-      ["purpose", codeName(body.purpose)],
-      ["environment", codeName(header.realm)],
-      ["asked", time(header.at)],
-      ["open until", time(body.expires), `, at most ${body.attempts_max} attempts`],
-      ["run", codeName(run.run)],
-      ["job", codeName(run.job ?? "")],
-      ["step", codeName(run.step ?? "")],
-      ["orchestrator", codeName(run.orchestrator)],
-      ["code", id(hex(code.digest)), code.location ? [" at ", codeName(code.location)] : null, code.revision ? [", revision ", codeName(code.revision)] : null],
-      code.authors?.length ? ["its authors", codeName(code.authors.join(", "))] : null,
-      code.reviewers?.length ? ["its reviewers", codeName(code.reviewers.join(", "))] : null,
-      ["credential", id(hex(body.credential))],
+      ["Requested by", codeName(body.requester)],
+      ["Organization", codeName(header.member)],
+      ["Purpose", codeName(body.purpose)],
+      ["Environment", codeName(header.realm)],
+      ["Requested", time(header.at)],
+      ["Expires", time(body.expires), ` (maximum attempts: ${body.attempts_max})`],
+      ["Run", codeName(run.run)],
+      ["Job", codeName(run.job ?? "")],
+      ["Step", codeName(run.step ?? "")],
+      ["Orchestrator", codeName(run.orchestrator)],
+      ["Code", id(hex(code.digest)), code.location ? [" at ", codeName(code.location)] : null, code.revision ? [", revision ", codeName(code.revision)] : null],
+      code.authors?.length ? ["Code authors", codeName(code.authors.join(", "))] : null,
+      code.reviewers?.length ? ["Code reviewers", codeName(code.reviewers.join(", "))] : null,
+      ["Credential", id(hex(body.credential))],
     ),
-    el("p", { class: "quiet" }, "Digest of the request, computed in this browser: ", el("code", { class: "whole", id: "digest" }, hex(shown.digest))),
+    el("p", { class: "quiet" }, "Request digest (computed in this browser): ", el("code", { class: "whole", id: "digest" }, hex(shown.digest))),
   ];
 }
 
@@ -115,50 +115,50 @@ function further(body) {
 }
 
 function output(group, said, all) {
-  const classes = (said.data_classes[group.asset] || []).join(", ") || "no data class";
+  const classes = (said.data_classes[group.asset] || []).join(", ") || "none";
   const inputs = group.inputs ?? [];
-  const parents = (group.parents ?? []).map((parent) => [codeName(all[parent]?.asset ?? "nothing"), ", which the same step makes"]);
+  const parents = (group.parents ?? []).map((parent) => [codeName(all[parent]?.asset ?? "unknown asset"), ", created by the same step"]);
   parents.push(...(group.crossings ?? []).map(crossing));
   const any = inputs.length || parents.length || group.items.some((item) => item.inputs?.length);
   return el(
     "div",
     { class: "output" },
-    el("h2", {}, "Make ", codeName(group.asset)),
-    el("p", {}, `classed ${classes}`, group.media_type ? [", as ", codeName(group.media_type)] : null),
+    el("h2", {}, "Output: ", codeName(group.asset)),
+    el("p", {}, `Data classes: ${classes}`, group.media_type ? [". Format: ", codeName(group.media_type)] : null),
     el("p", isLasting(group) ? { class: "lasting" } : {}, takenBack(group)),
     list(
       group.items.map((item) => [
         item.partition ? ["partition ", codeName(item.partition), ", "] : null,
         `version ${item.generation}`,
-        item.previous ? [" after ", id(hex(item.previous))] : null,
+        item.previous ? [", following ", id(hex(item.previous))] : null,
         list((item.inputs ?? []).map((each) => input(each, said))),
       ]),
     ),
-    el("p", {}, group.columns?.length ? ["columns ", group.columns.map((column, i) => [i ? ", " : "", codeName(column)])] : "no columns are declared"),
-    group.listed ? el("p", {}, "no other column is stored") : null,
-    group.source ? el("p", {}, "code digest ", id(hex(group.source))) : null,
+    el("p", {}, group.columns?.length ? ["Columns: ", group.columns.map((column, i) => [i ? ", " : "", codeName(column)])] : "No columns are declared."),
+    group.listed ? el("p", {}, "No other columns are stored.") : null,
+    group.source ? el("p", {}, "Code digest: ", id(hex(group.source))) : null,
     list((group.column_notes ?? []).map(columnNote)),
-    inputs.length || parents.length ? el("h3", {}, "From") : null,
+    inputs.length || parents.length ? el("h3", {}, "Inputs") : null,
     list([...inputs.map((each) => input(each, said)), ...parents]),
-    any ? null : el("p", {}, "from no governed input"),
+    any ? null : el("p", {}, "This output has no governed inputs."),
   );
 }
 
 /** The requester's word on one column. It can only add classes. */
 const columnNote = ({ name, classes, sources, copy_of }) => [
-  "column ",
+  "Column ",
   codeName(name),
-  (classes ?? []).map((columnClass) => [", classed ", codeName(columnClass)]),
-  (sources ?? []).map((source) => [", made from ", codeName(source)]),
-  (copy_of ?? []).map((source) => [", holds the values of ", codeName(source)]),
+  (classes ?? []).map((columnClass) => [", classified as ", codeName(columnClass)]),
+  (sources ?? []).map((source) => [", derived from ", codeName(source)]),
+  (copy_of ?? []).map((source) => [", copied from ", codeName(source)]),
 ];
 
 /** Data of another coalition of the requester. Only the requester vouches for what is said of them. */
 function crossing({ asset, state, marked }) {
   return [
     asset ? codeName(asset) : "internal data",
-    `, by the requester's own word owned by ${state.owners.join(", ")} and classed ${(state.data_classes ?? []).join(", ") || "nothing"}`,
-    marked ? ", derived from a version that was invalidated" : null,
+    ` (according to the requester, owners: ${state.owners.join(", ")}; data classes: ${(state.data_classes ?? []).join(", ") || "none"})`,
+    marked ? ", derived from an invalidated version" : null,
   ];
 }
 
@@ -166,17 +166,17 @@ const isLasting = (group) => group.external_effect || !group.reversible;
 
 /** Whether the work can be undone, as far as the requester says so. */
 function takenBack(group) {
-  if (group.external_effect) return "It also has an effect elsewhere, which nobody can undo.";
-  return group.reversible ? "The requester says that the result can be rolled back." : "The requester does not say that the result can be rolled back.";
+  if (group.external_effect) return "This step also has an external side effect that cannot be undone.";
+  return group.reversible ? "The requester states that the result can be rolled back." : "The requester does not state that the result can be rolled back.";
 }
 
 function input(bytes, said) {
   const known = said.inputs[hex(bytes)];
-  if (!known || !known.held) return [id(hex(bytes)), ", which is not held here"];
+  if (!known || !known.held) return [id(hex(bytes)), " (your node does not have this record)"];
   return [
     el("a", { href: `#/lineage/${hex(bytes)}` }, codeName(known.asset)),
     known.partition ? [" partition ", codeName(known.partition)] : null,
-    `, version ${known.generation}, owned by ${known.owners.join(", ") || "nobody known"}, classed ${known.data_classes.join(", ") || "nothing"}, tier ${known.tier} (`,
+    `, version ${known.generation}; owners: ${known.owners.join(", ") || "unknown"}; data classes: ${known.data_classes.join(", ") || "none"}; tier ${known.tier} (`,
     id(hex(bytes)),
     ")",
   ];
@@ -189,27 +189,27 @@ function standing(said) {
     list(Object.entries(said.votes || {}).map(([member, word]) => [`${member}: `, vote(word, said.codes)])),
     ways(said, said.codes, "s"),
     terms(causes, needs, said.codes, "s", said.open),
-    said.permit ? el("p", {}, "It was permitted: ", el("a", { href: `#/why/${said.permit}`, id: "see" }, "why")) : null,
-    said.refusal ? el("p", {}, "It was refused: ", el("a", { href: `#/why/${said.refusal}`, id: "see" }, "why")) : null,
-    !said.permit && !said.refusal && !causes.length && !needs.length ? el("p", { class: "quiet" }, "Nothing more is known of it here.") : null,
+    said.permit ? el("p", {}, "This request was permitted. ", el("a", { href: `#/why/${said.permit}`, id: "see" }, "See why")) : null,
+    said.refusal ? el("p", {}, "This request was refused. ", el("a", { href: `#/why/${said.refusal}`, id: "see" }, "See why")) : null,
+    !said.permit && !said.refusal && !causes.length && !needs.length ? el("p", { class: "quiet" }, "Your node has no other information about this request.") : null,
   ];
 }
 
 /** What a session that hands in nothing has instead of buttons. */
 function reading() {
-  return el("p", { id: "reads" }, "Your link lets you read, but not answer. To answer, ask the person who runs your organization's node for a link that ", el("code", {}, "comity page"), " prints without ", el("code", {}, "--look-only"), ".");
+  return el("p", { id: "reads" }, "Your session is read-only. To respond, ask your organization's node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--look-only"), ".");
 }
 
 function yours(shown, said, may, key, state, again) {
   const outcome = state.said ? el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, state.said) : null;
   const toKey = el("p", { class: "actions" }, el("a", { class: "button", href: "#/key", id: "to-key" }, "Your key"));
-  if (!key) return [outcome, el("p", {}, "This browser has no key of yours. You need a key to sign your answer."), toKey];
+  if (!key) return [outcome, el("p", {}, "You need a key to sign your response, and none is stored in this browser."), toKey];
   if (!said.entitlements.length)
-    return [outcome, el("p", { id: "no-credential" }, `Your node knows no credential for the key of this browser${inCoalition()}. Your organization has to issue a credential.`), toKey];
+    return [outcome, el("p", { id: "no-credential" }, `Your node has no credential for this browser's key${inCoalition()}. Ask your organization to issue one.`), toKey];
   const whyNot = list(said.entitlements.filter((each) => !each.may).map((each) => ["as ", subject(each.subject), `: ${each.why}`]), { id: "why-not" });
   if (!may.length && !said.wanted.length && said.needs.some((each) => each.code === "code_review"))
-    return [outcome, el("p", {}, "It needs a review of its code, not an approval. A reviewer runs the command above in a checkout of the code.")];
-  if (!may.length) return [outcome, state.said && !state.failed ? null : [el("p", {}, "You cannot answer this request now:"), whyNot]];
+    return [outcome, el("p", {}, "This request needs a code review rather than an approval. A reviewer must run the command above in a checkout of the code.")];
+  if (!may.length) return [outcome, state.said && !state.failed ? null : [el("p", {}, "You cannot respond to this request right now:"), whyNot]];
   const chosen = may.find((each) => each.credential === draft(said.intent).credential) || may[0];
   // Who was asked as one is not taken for another when that credential ends meanwhile.
   const asking = state.answer && chosen.credential === draft(said.intent).credential;
@@ -219,8 +219,8 @@ function yours(shown, said, may, key, state, again) {
 /** As whom somebody answers; who may do so as several chooses. */
 function signer(said, may, chosen) {
   return may.length > 1
-    ? el("p", {}, el("label", { for: "credential" }, "You answer as"), el("select", { id: "credential", name: "credential", on: keeping(said.intent) }, may.map((each) => el("option", { value: each.credential, selected: each === chosen }, `${each.subject} (${each.classes.join(", ")})`))))
-    : el("p", {}, "You answer as ", subject(chosen.subject), ", in the role ", row(chosen.classes.map(codeName)), ".");
+    ? el("p", {}, el("label", { for: "credential" }, "Respond as"), el("select", { id: "credential", name: "credential", on: keeping(said.intent) }, may.map((each) => el("option", { value: each.credential, selected: each === chosen }, `${each.subject} (${each.classes.join(", ")})`))))
+    : el("p", {}, "You are responding as ", subject(chosen.subject), ", with the role ", row(chosen.classes.map(codeName)), ".");
 }
 
 function buttons(said, chosen, state, again) {
@@ -256,11 +256,11 @@ function question(shown, said, key, chosen, state, again) {
       const at = await signingTime();
       const made = await (approves ? approval(person, shown, at, Math.floor(new Date(fields.until.value).getTime() / 1000)) : declining(person, shown, at, reason));
       const done = await post("/api/records", { record: toBase64(made.bytes) });
-      const told = done.told.length ? `, and sent to ${done.told.join(", ")}` : "";
+      const told = done.told.length ? ` and sent to ${done.told.join(", ")}` : "";
       drafts.delete(said.intent);
-      Object.assign(state, { said: `${approves ? "Your approval" : "Your decline"} was submitted${told}.`, failed: false });
+      Object.assign(state, { said: `${approves ? "Your approval" : "Your decision to decline"} was submitted${told}.`, failed: false });
     } catch (error) {
-      Object.assign(state, { said: `Not submitted: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
+      Object.assign(state, { said: `Your response was not submitted: ${formatError(error)}`, failed: true });
     }
     again("outcome");
   };
@@ -276,21 +276,21 @@ function question(shown, said, key, chosen, state, again) {
     { class: "sure", "aria-labelledby": "sure", on: { submit: sign } },
     el("p", { id: "sure" }, meaning(shown, approves)),
     el("p", {}, approves ? until(said) : why(said)),
-    el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign the approval" : "Sign that you decline"), el("button", { id: "back", type: "button", on: { click: back } }, "Not now")),
+    el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign and approve" : "Sign and decline"), el("button", { id: "back", type: "button", on: { click: back } }, "Cancel")),
   );
 }
 
 /** What is signed, in words that come from the signed bytes. */
 function meaning({ header, body }, approves) {
   const what = [made(body.classes.map(slot), header.member, header.realm), " for the purpose ", codeName(body.purpose)];
-  if (approves) return [`You sign that ${header.member} may make `, what, ", exactly as ", subject(body.requester), " asks. The organizations still vote on it."];
-  return [`You sign that you do not approve that ${header.member} makes `, what, ". The requester reads your reason and who you are. Somebody else may still approve the request, and so may you."];
+  if (approves) return [`By signing, you approve ${header.member} creating `, what, ", exactly as requested by ", subject(body.requester), ". The members still vote on the request."];
+  return [`By signing, you decline the request from ${header.member} to create `, what, ". The requester will see your identity and your reason. You or another approver can still approve the request later."];
 }
 
 function until(said) {
   const latest = localInput(said.now + HOURS_MAX * HOUR_S);
   const value = draft(said.intent).until || latest;
-  return [el("label", { for: "until" }, "Your approval is valid until"), el("input", { id: "until", name: "until", type: "datetime-local", required: true, min: localInput(said.now + 60), max: latest, value, on: keeping(said.intent) })];
+  return [el("label", { for: "until" }, "Approval valid until"), el("input", { id: "until", name: "until", type: "datetime-local", required: true, min: localInput(said.now + 60), max: latest, value, on: keeping(said.intent) })];
 }
 
 export function why(said) {
@@ -300,7 +300,7 @@ export function why(said) {
     if (seen !== target.value) target.value = seen;
     keep(said.intent, { reason: seen });
   };
-  return [el("label", { for: "reason" }, "Why do you decline?"), el("input", { id: "reason", name: "reason", required: true, maxlength: REASON_MAX, autocomplete: "off", value: draft(said.intent).reason || "", on: { input } })];
+  return [el("label", { for: "reason" }, "Reason for declining"), el("input", { id: "reason", name: "reason", required: true, maxlength: REASON_MAX, autocomplete: "off", value: draft(said.intent).reason || "", on: { input } })];
 }
 
 function given(shown, said, key, state, again) {
@@ -309,7 +309,7 @@ function given(shown, said, key, state, again) {
   return el(
     "section",
     { class: "card", "aria-labelledby": "given" },
-    el("h2", { id: "given" }, "Answers so far"),
+    el("h2", { id: "given" }, "Responses so far"),
     list(said.approvals.map((each) => approvalRow(each, key, coalition, state, again))),
     list(said.declined.map((each) => declinedRow(each, key, coalition, state, again)), { id: "declined" }),
   );
@@ -324,7 +324,7 @@ function taking(each, records, words, key, coalition, state, again) {
       await post("/api/records", { record: toBase64(made.bytes) });
       Object.assign(state, { said: words, failed: false });
     } catch (error) {
-      Object.assign(state, { said: `Not withdrawn: ${error.message}`, failed: true });
+      Object.assign(state, { said: `Your response was not withdrawn: ${error.message}`, failed: true });
     }
     again("outcome");
   };
@@ -332,7 +332,7 @@ function taking(each, records, words, key, coalition, state, again) {
 
 /** Who does not approve, and why; with the way to take it back, for whoever signed it. */
 function declinedRow(each, key, coalition, state, again) {
-  const take = taking(each, each.records, "Your decline was withdrawn.", key, coalition, state, again);
+  const take = taking(each, each.records, "Your decision to decline was withdrawn.", key, coalition, state, again);
   return [
     badge("away", "declined"),
     " ",
@@ -340,7 +340,7 @@ function declinedRow(each, key, coalition, state, again) {
     `, ${each.classes.join(", ")}, `,
     time(each.at),
     each.reason ? [": ", quoted(each.reason)] : null,
-    key && each.key === key.id ? [" ", el("button", { id: `take-${each.record.slice(0, 16)}`, on: { click: take } }, "Withdraw it")] : null,
+    key && each.key === key.id ? [" ", el("button", { id: `take-${each.record.slice(0, 16)}`, on: { click: take } }, "Withdraw")] : null,
   ];
 }
 
@@ -350,14 +350,14 @@ export function approvalRow(each, key, coalition, state, again) {
   const short = each.approval.slice(0, 16);
   const take = taking(each, [each.approval], "Your approval was withdrawn.", key, coalition, state, again);
   return [
-    each.state === "counts" ? badge("counts") : badge("away", each.state),
+    each.state === "counts" ? badge("counts") : badge("away", formatStatus(each.state)),
     " ",
     subject(each.by || each.member),
     each.classes.map((role) => `, ${role}`),
     ", ",
     time(each.at),
-    each.not_after ? [", until ", time(each.not_after)] : null,
+    each.not_after ? [", valid until ", time(each.not_after)] : null,
     each.why ? `: ${each.why}` : null,
-    mine && each.state === "counts" ? [" ", el("button", { id: `take-${short}`, on: { click: take } }, "Withdraw it")] : null,
+    mine && each.state === "counts" ? [" ", el("button", { id: `take-${short}`, on: { click: take } }, "Withdraw")] : null,
   ];
 }

@@ -13,14 +13,14 @@ export function chart(days, since) {
   const sum = (name) => rows.reduce((all, each) => all + each[name], 0);
   const most = (name) => Math.max(...rows.map((each) => each[name]));
   if (!sum("permits") && !sum("refusals")) return null;
-  const told = (of) => `${of("full").toLocaleString()} allowed, ${of("parts").toLocaleString()} allowed in part, ${of("refusals").toLocaleString()} refused`;
+  const told = (of) => `${of("full").toLocaleString()} allowed, ${of("parts").toLocaleString()} partly allowed, ${of("refusals").toLocaleString()} refused`;
   const scale = HEIGHT / (most("permits") + most("refusals"));
   // A single decision is seen beside thousands.
   const length = (count) => (count ? Math.max(2, count * scale) : 0);
   const line = Math.max(...rows.map((each) => length(each.full) + length(each.parts)));
   const width = rows.length * (WIDTH + GAP) - GAP;
   const height = line + 1 + length(most("refusals"));
-  const said = `Requests of the last ${rows.length} days: ${told(sum)}.`;
+  const said = `Requests in the last ${rows.length} days: ${told(sum)}.`;
   const bars = rows.map((each, i) => {
     const bar = (name, y) => shape("rect", { class: name, x: i * (WIDTH + GAP), y, width: WIDTH, height: length(each[name]) });
     const top = line - length(each.full);
@@ -32,16 +32,16 @@ export function chart(days, since) {
     "section",
     { class: "card", id: "chart" },
     el("p", {}, said),
-    since ? el("p", { class: "quiet" }, `Before ${day(since)}, "allowed" includes "allowed in part": your node is still counting.`) : null,
+    since ? el("p", { class: "quiet" }, `Before ${day(since)}, "allowed" includes "partly allowed", because your node has not finished counting those days.`) : null,
     drawing,
-    el("p", { class: "ends" }, el("span", {}, day(rows[0].at)), el("span", {}, "above the line: allowed, and allowed in part on top; below: refused"), el("span", {}, day(rows.at(-1).at))),
+    el("p", { class: "ends" }, el("span", {}, day(rows[0].at)), el("span", {}, "Above the line: allowed, with partly allowed on top. Below: refused."), el("span", {}, day(rows.at(-1).at))),
     folded(
       "days",
-      "The numbers of each day",
+      "Daily totals",
       el(
         "table",
         {},
-        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "In part", "Refused"].map((each) => el("th", { scope: "col" }, each)))),
+        el("thead", {}, el("tr", {}, ["Day (UTC)", "Allowed", "Partly allowed", "Refused"].map((each) => el("th", { scope: "col" }, each)))),
         el("tbody", {}, busy.map((each) => el("tr", {}, el("th", { scope: "row" }, day(each.at)), ["full", "parts", "refusals"].map((name) => el("td", {}, String(each[name])))))),
       ),
     ),

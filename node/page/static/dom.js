@@ -149,7 +149,7 @@ export function pagedTable(key, label, heads, rows, cells, place, again) {
   return [
     rows.length > PAGE_ROWS && el("p", { class: "actions" }, count, end < rows.length && turn("Next", end), first > 0 && turn("Previous", first - PAGE_ROWS)),
     table(key, label, heads, rows.slice(first, end).map(cells)),
-    end < rows.length && el("p", {}, `Rows that follow: ${(rows.length - end).toLocaleString()}.`),
+    end < rows.length && el("p", {}, `Remaining rows: ${(rows.length - end).toLocaleString()}.`),
   ];
 }
 

@@ -16,10 +16,10 @@ export function figureTable(key, label, kept, again) {
   const inexact = rows.filter((row) => !isExact(row)).length;
   const cells = (row) => [...row.slice(0, -1).map((figure, column) => [cell(figure.text), bar(figure, scales[column])]), isExact(row) ? "yes" : badge("marked", "no")];
   return [
-    inexact > 0 && el("p", { class: "sure" }, `Not exact: ${inexact.toLocaleString()} of ${counted(rows.length, "row")}. An outline is a range, and an arrow has no known end. A dashed bar rests on only some sites.`),
+    inexact > 0 && el("p", { class: "sure" }, `Values are not exact in ${inexact.toLocaleString()} of ${counted(rows.length, "row")}. An outlined bar shows a range, an arrow shows an open-ended range, and a dashed bar is based on only some of the sites.`),
     list(notes),
-    rows.length > 0 && el("p", { class: "quiet narrow" }, "Scroll the table sideways to see all its columns."),
-    rows.length ? pagedTable(`table-${key}`, label, headings.map(cell), rows, cells, kept, again) : el("p", {}, "No group has figures that may leave."),
+    rows.length > 0 && el("p", { class: "quiet narrow" }, "Scroll the table sideways to see all columns."),
+    rows.length ? pagedTable(`table-${key}`, label, headings.map(cell), rows, cells, kept, again) : el("p", {}, "There are no groups whose aggregates can be shared."),
   ];
 }
 

@@ -66,7 +66,7 @@ async function keep(held) {
   try {
     await within("readwrite", (store) => store.add(held, NAME));
   } catch (error) {
-    throw error.name === "ConstraintError" ? new Error("This browser holds a key already, and keeps it.") : error;
+    throw error.name === "ConstraintError" ? new Error("This browser already has a key. The existing key was not replaced.") : error;
   }
   return person(held);
 }
@@ -87,7 +87,7 @@ export async function importKey(pem, passphrase) {
     privateKey = await crypto.subtle.importKey("pkcs8", der, ED25519, false, ["sign"]);
     readable = await crypto.subtle.importKey("pkcs8", der, ED25519, true, ["sign"]);
   } catch {
-    throw new Error("not an Ed25519 key");
+    throw new Error("This file does not contain an Ed25519 key.");
   }
   const { x } = await crypto.subtle.exportKey("jwk", readable);
   const standard = x.replace(/-/g, "+").replace(/_/g, "/");

@@ -8,5 +8,5 @@ export const spoken = (part) => (Array.isArray(part) ? part.map(spoken) : part i
 /** Rows of `{ label, lines }`. Each line is a paragraph, and a row without lines is left out. */
 export function labelled(rows) {
   const shown = rows.map(({ label, lines }) => [label, ...lines.filter(Boolean).map((line) => el("p", {}, spoken(line)))]);
-  return el("section", { class: "card labelled", "aria-label": "The facts" }, facts(...shown.filter((row) => row.length > 1)));
+  return el("section", { class: "card labelled", "aria-label": "Summary" }, facts(...shown.filter((row) => row.length > 1)));
 }

@@ -42,7 +42,7 @@ export function lanes(drawn, box, label) {
     names,
   );
   const scroll = () => names.setAttribute("transform", `translate(${region.scrollLeft})`);
-  const region = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Drawing of the lineage. The list below says the same.", on: { scroll } }, drawing);
+  const region = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Lineage diagram. The list below contains the same information.", on: { scroll } }, drawing);
   // The data set itself is at the right end. A drawing that is shown again keeps its place.
   if (!document.getElementById("drawing")) requestAnimationFrame(() => { region.scrollLeft = region.scrollWidth; });
   return region;

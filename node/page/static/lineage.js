@@ -12,9 +12,9 @@ const ON_ARROW_MAX = 3;
 /** For each kind of evidence about columns: the words on an arrow, and those in the list. */
 const EVIDENCE = {
   withheld: ["withheld", "Withheld"],
-  lacking: ["not allowed", "Not allowed, and not in the table"],
-  absent: ["checked as absent", "Not allowed, and absent when Comity checked the table"],
-  unseen: ["not allowed,\nbut not checked", "Not allowed, but Comity has not seen the table's columns"],
+  lacking: ["not allowed", "Not allowed and not in the table"],
+  absent: ["confirmed absent", "Not allowed and absent when Comity checked the table"],
+  unseen: ["not allowed,\nbut not checked", "Not allowed, but Comity has not inspected the table's columns"],
 };
 
 export async function lineage(name) {
@@ -28,19 +28,19 @@ export async function lineage(name) {
     data: answer,
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Lineage of ", codeName(pathOf(answer.asset)), answer.partition ? [" (partition ", codeName(answer.partition), ")"] : null),
-      el("p", { class: "lead" }, others ? `Made from ${counted(others, "other data set")} of ${counted(members.size, "organization")}.` : "Your node knows no other data set that it was made from."),
-      answer.older ? el("p", {}, "This lineage is too long: the most distant versions are not drawn, listed or counted.") : null,
-      answer.unknown ? el("p", {}, `Your node lacks the records of ${counted(answer.unknown, "version")} in this lineage. The nodes that have them may be offline.`) : null,
-      assets.length > drawn.size ? el("p", { id: "not-drawn" }, `The drawing has ${drawn.size} of the nearest data sets. The list has ${assets.length - drawn.size} more.`) : null,
-      others ? el("p", { class: "quiet narrow" }, "Scroll the drawing sideways to see the inputs.") : null,
+      el("p", { class: "lead" }, others ? `Derived from ${counted(others, "upstream asset")} in ${counted(members.size, "organization")}.` : "Your node has no record of any upstream assets."),
+      answer.older ? el("p", {}, "This lineage is too long to show in full. The versions furthest upstream are omitted from the diagram, the list, and the counts.") : null,
+      answer.unknown ? el("p", {}, `Your node is missing the records for ${counted(answer.unknown, "version")} in this lineage. The nodes that store them may be offline.`) : null,
+      assets.length > drawn.size ? el("p", { id: "not-drawn" }, `The diagram shows ${drawn.size} of the closest assets. The list below includes ${assets.length - drawn.size} more.`) : null,
+      others ? el("p", { class: "quiet narrow" }, "Scroll the diagram sideways to see the inputs.") : null,
       lanes(drawn, box, (dataSet) => arrowLabel(dataSet, drawn)),
-      el("h2", {}, "Each data set"),
+      el("h2", {}, "Assets in this lineage"),
       list(assets.map(inWords), { id: "ancestors" }),
-      answer.assets_more ? el("p", {}, `${answer.assets_more} more distant data sets are not listed.`) : null,
+      answer.assets_more ? el("p", {}, `Additional upstream assets not listed: ${answer.assets_more}.`) : null,
       folded("commands", "Commands", list([
-        ["List single versions: ", command("comity lineage show ASSET")],
-        ["Invalidate a wrong version: ", command("comity invalidate ASSET")],
-        ["Waive your consent right over a result: ", command("comity waive --asset ASSET")],
+        ["List individual versions: ", command("comity lineage show ASSET")],
+        ["Invalidate an incorrect version: ", command("comity invalidate ASSET")],
+        ["Waive your right to consent to uses of a result: ", command("comity waive --asset ASSET")],
       ])),
     ],
   };
@@ -59,7 +59,7 @@ function findings({ wrong, marked, versions }) {
 function versionsOf({ versions, generation, partition, partitions }) {
   if (versions === 1) return [`version ${generation}`, partition && [" of ", codeName(partition)]];
   if (versions === partitions) return counted(partitions, "partition");
-  return [counted(versions, "version"), partitions > 1 && ` of ${counted(partitions, "partition")}`];
+  return [counted(versions, "version"), partitions > 1 && ` in ${counted(partitions, "partition")}`];
 }
 
 function inWords(dataSet) {
@@ -69,12 +69,12 @@ function inWords(dataSet) {
   const rest = (count, named) => (count > named.length ? [`${count - named.length} more`] : []);
   return [
     el("a", { href: `#/why/${actuation}`, id: `a-${actuation.slice(0, 16)}` }, codeName(pathOf(asset))),
-    [` of ${member}, `, versionsOf(dataSet), ": "],
+    [` at ${member}, `, versionsOf(dataSet), ": "],
     row(modesOf(dataSet).map((mode) => [outcome(mode), share(modes[mode], versions)])),
     findings(dataSet),
-    inputs.length > 0 && [", made from ", row(inputs, NAMED_MAX)],
+    inputs.length > 0 && [", derived from ", row(inputs, NAMED_MAX)],
     dataSet.left_out.map(({ evidence, in_all, columns, count }) => el("div", {}, EVIDENCE[evidence][1], in_all ? ": " : " (in some versions): ", row([...columns.map(codeName), ...rest(count, columns)]))),
-    conditions.length > 0 && el("div", {}, versions > 1 ? "Conditions in at least one permit: " : "Conditions of the permit: ", el("bdi", {}, [...conditions, ...rest(dataSet.conditions_count, conditions)].join("; "))),
+    conditions.length > 0 && el("div", {}, versions > 1 ? "Conditions in at least one permit: " : "Permit conditions: ", el("bdi", {}, [...conditions, ...rest(dataSet.conditions_count, conditions)].join("; "))),
   ];
 }
 
@@ -97,7 +97,7 @@ function arrowLabel(dataSet, drawn) {
       count > ON_ARROW_MAX && `and ${count - ON_ARROW_MAX} more`,
     ]),
     conditions > 0 && counted(conditions, "condition"),
-    cut > 0 && `${counted(cut, "input")} not drawn`,
+    cut > 0 && `${counted(cut, "input")} not shown`,
   ].filter(Boolean);
   const isPlainSource = mode === "execute" && inputs.length + details.length === 0;
   return isPlainSource ? [] : [outcome(mode), ...details];

@@ -47,8 +47,8 @@ export async function logIn(silent) {
 export async function comeBack() {
   const [said, trip] = [new URLSearchParams(location.search), taken(TRIP)];
   history.replaceState(null, "", `/${trip?.view ?? ""}`);
-  if (!trip) throw new Problem({ message: "This sign-in did not begin in this tab", hint: "Sign in again." });
-  if (!said.has("code")) throw new Problem({ message: `The provider has not signed you in (${/^\w{1,40}$/.exec(said.get("error") ?? "") ?? "no reason"})` });
+  if (!trip) throw new Problem({ message: "This sign-in was not started in this tab.", hint: "Sign in again." });
+  if (!said.has("code")) throw new Problem({ message: `The identity provider did not sign you in (${/^\w{1,40}$/.exec(said.get("error") ?? "") ?? "no reason given"}).` });
   const form = { ticket: trip.ticket, state: said.get("state") ?? "", code: said.get("code") };
   const seconds = await patiently(() => enter(form, "/api/login/finish"));
   localStorage.setItem(RENEW, trip.until || Date.now() + seconds * 1000);

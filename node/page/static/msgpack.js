@@ -19,7 +19,7 @@ export function decode(bytes) {
   const reader = { bytes, at: 0 };
   const value = read(reader, 0);
   const again = encode(value);
-  if (again.length !== bytes.length || again.some((byte, i) => byte !== bytes[i])) throw new Error("not canonical");
+  if (again.length !== bytes.length || again.some((byte, i) => byte !== bytes[i])) throw new Error("the encoding is not canonical");
   return value;
 }
 
@@ -40,7 +40,7 @@ function write(value, parts, depth) {
   else if (typeof value === "bigint") parts.push(wide(value));
   else if (typeof value === "string") writeText(value, parts);
   else if (value instanceof Uint8Array) writeBytes(value, parts);
-  else if (depth >= DEPTH_MAX) throw new Error("nested too deeply");
+  else if (depth >= DEPTH_MAX) throw new Error("the value is nested too deeply");
   else if (Array.isArray(value)) {
     parts.push(length(value.length, 0x90, 15, 0xdc));
     for (const item of value) write(item, parts, depth + 1);
@@ -52,7 +52,7 @@ function write(value, parts, depth) {
       writeText(name, parts);
       write(value[name], parts, depth + 1);
     }
-  } else throw new Error("not a value that can be written");
+  } else throw new Error("cannot encode a value of this type");
 }
 
 function isMap(value) {
@@ -70,7 +70,7 @@ function byBytes(left, right) {
 }
 
 function integer(value) {
-  if (!Number.isSafeInteger(value)) throw new Error("not a whole number that can be written");
+  if (!Number.isSafeInteger(value)) throw new Error("cannot encode a number that is not a safe integer");
   if (value >= 0) {
     if (value < 0x80) return Uint8Array.of(value);
     if (value < 0x100) return Uint8Array.of(0xcc, value);
@@ -86,7 +86,7 @@ function integer(value) {
 }
 
 function wide(value) {
-  if (value > INT_MAX || value < INT_MIN) throw new Error("an integer beyond 64 bits signed");
+  if (value > INT_MAX || value < INT_MIN) throw new Error("integer is outside the signed 64-bit range");
   if (Number.isSafeInteger(Number(value))) return integer(Number(value));
   if (value > 0n) return number(0xcf, 8, (view) => view.setBigUint64(1, value));
   return number(0xd3, 8, (view) => view.setBigInt64(1, value));
@@ -106,7 +106,7 @@ function length(count, short, shortMax, long) {
 }
 
 function writeText(value, parts) {
-  if (!value.isWellFormed()) throw new Error("a text with half a character");
+  if (!value.isWellFormed()) throw new Error("string contains an unpaired surrogate");
   const bytes = text.encode(value);
   if (bytes.length < 32) parts.push(Uint8Array.of(0xa0 + bytes.length));
   else if (bytes.length < 0x100) parts.push(Uint8Array.of(0xd9, bytes.length));
@@ -121,7 +121,7 @@ function writeBytes(bytes, parts) {
 }
 
 function read(reader, depth) {
-  if (depth > DEPTH_MAX) throw new Error("nested too deeply");
+  if (depth > DEPTH_MAX) throw new Error("the value is nested too deeply");
   const tag = take(reader, 1)[0];
   if (tag < 0x80) return tag;
   if (tag < 0x90) return readMap(reader, tag - 0x80, depth);
@@ -142,11 +142,11 @@ function read(reader, depth) {
   if (tag === 0xd1) return viewOf(reader, 2).getInt16(0);
   if (tag === 0xd2) return viewOf(reader, 4).getInt32(0);
   if (tag === 0xd3) return narrowed(viewOf(reader, 8).getBigInt64(0));
-  throw new Error("a value that is not written here");
+  throw new Error("unsupported MessagePack type");
 }
 
 function take(reader, count) {
-  if (reader.at + count > reader.bytes.length) throw new Error("it ends too early");
+  if (reader.at + count > reader.bytes.length) throw new Error("unexpected end of data");
   reader.at += count;
   return reader.bytes.subarray(reader.at - count, reader.at);
 }
@@ -167,7 +167,7 @@ function narrowed(big) {
 }
 
 function readArray(reader, count, depth) {
-  if (count > reader.bytes.length) throw new Error("it ends too early");
+  if (count > reader.bytes.length) throw new Error("unexpected end of data");
   const items = [];
   for (let i = 0; i < count; i += 1) items.push(read(reader, depth + 1));
   return items;
@@ -177,7 +177,7 @@ function readMap(reader, count, depth) {
   const value = Object.create(null);
   for (let i = 0; i < count; i += 1) {
     const name = read(reader, depth + 1);
-    if (typeof name !== "string" || name in value) throw new Error("a key that is no text, or stands twice");
+    if (typeof name !== "string" || name in value) throw new Error("map key is duplicated or is not a string");
     value[name] = read(reader, depth + 1);
   }
   return value;

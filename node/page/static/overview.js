@@ -2,7 +2,7 @@
 
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, grouped, list, table, time } from "./dom.js";
-import { counted, made, row, subject } from "./sentence.js";
+import { counted, made, row, subject, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
 import { waitingFor } from "./waiting.js";
@@ -11,21 +11,21 @@ import { badge, because } from "./words.js";
 const OPEN_MAX = 8; // rows of a table before the folded ones
 const NAMED_MAX = 8;
 const HOW = {
-  export: () => ["Not recorded", "it was written as an export"],
-  copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
-  answer: (to) => [to, "got answers to its questions"],
-  use: (to) => [to, "asked for a step that may have read it"],
-  agent: (to) => [subject(to, "agent"), "had it opened for queries"],
-  effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
+  export: () => ["Not recorded", "Written as an export"],
+  copy: (to) => [to === "*" ? "All partners" : to, "Received a copy"],
+  answer: (to) => [to, "Received responses to pooled queries"],
+  use: (to) => [to, "Requested a step that may have read the asset"],
+  agent: (to) => [subject(to, "agent"), "Was granted query access"],
+  effect: () => ["Not recorded", "The step declares an external side effect, such as sending a message"],
 };
 
-const STATES = { undecided: "undecided", kept_personal: "kept, and personal", kept: "kept", replaced: "replaced", withheld: "withheld" };
+const STATES = { undecided: "needs review", kept_personal: "exported (PII)", kept: "exported", replaced: "replaced", withheld: "withheld" };
 const KINDS = {
-  listed: "Only listed columns leave.",
-  any: "Any column leaves that is not personal.",
-  open: "It is open: any column leaves unless a rule knows it.",
-  unlisted: "Nothing leaves until its columns are listed.",
-  unplaced: "It seems to leave, and no entry says whether it does.",
+  listed: "Only allowlisted columns are exported.",
+  any: "All columns except PII are exported.",
+  open: "Open export: every column is exported unless a rule applies to it.",
+  unlisted: "Nothing is exported until you add a column allowlist.",
+  unplaced: "This asset appears to be an export, but no policy entry says whether it is one.",
 };
 
 const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
@@ -34,7 +34,7 @@ export async function overview(key) {
   const [said, waits] = await Promise.all([get("/api/overview"), waitingFor(key)]);
   const name = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const link = (asset) => el("a", { href: usesOf(asset) }, name(asset));
-  const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request that your node does not know"), ` of ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
+  const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request unknown to your node"), ` from ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
   return {
     title: "Overview",
     count: waits.count,
@@ -44,31 +44,31 @@ export async function overview(key) {
       el("section", { class: "card", id: "state" }, facts(["Your node", health(said)], ["Waiting", waiting(waits, said.coalitions)])),
       section(
         "left",
-        `Left the organization in the last ${said.days} days`,
-        rows("left", "Data that left", ["Data set", "To whom", "How", "Last"], said.left.map((each) => [each.how === "answer" ? name(each.asset) : link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data that left."),
-        el("p", { class: "quiet" }, "Comity cannot see direct access to your stores, steps without rules or in audit mode, or uses by partners whose records never reach your node."),
+        `Data shared or exported in the last ${said.days} days`,
+        rows("left", "Shared or exported data", ["Asset", "Recipient", "How", "Most recent"], said.left.map((each) => [each.how === "answer" ? name(each.asset) : link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data being shared or exported."),
+        el("p", { class: "quiet" }, "This list does not include direct access to your data stores, steps that are ungoverned or in audit mode, or uses by partners whose records never reach your node."),
       ),
       said.exports.length
         ? section(
             "exports",
             "Your exports",
-            rows("exports", "Exports", ["Data set", "Rule", "Columns"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry)]), said.exports_count),
-            el("p", { class: "quiet" }, "These are the columns that each step last returned, with their state in its next run. A stored version may have other columns: look it up under Why."),
+            rows("exports", "Exports", ["Asset", "Rule", "Columns"], said.exports.map((entry) => [[link(entry.asset), entry.coalition ? ` in ${entry.coalition}` : null], exportRule(entry), exportColumns(entry)]), said.exports_count),
+            el("p", { class: "quiet" }, "This table shows the columns that each step last returned and how they will be treated in its next run. A stored version may have different columns. To check, look up the asset on the Why tab."),
           )
         : null,
       section(
         "refused",
         `Refused in the last ${said.days} days`,
-        el("p", {}, said.refused_count ? `Your node knows ${counted(said.refused_count, "refusal")} by vote${said.refused_count > said.refused.length ? `, and lists ${said.refused.length} of the newest` : ""}.` : "Your node knows no refusal by vote."),
+        el("p", {}, said.refused_count ? `Your node has recorded ${counted(said.refused_count, "request")} refused by vote.${said.refused_count > said.refused.length ? ` Showing ${said.refused.length} of the most recent.` : ""}` : "Your node has no record of any requests refused by vote."),
         list(said.refused.map(refused)),
-        el("p", { class: "quiet" }, "A step can also be stopped before or after the vote. Such steps are not counted here: look up the data set under Why."),
+        el("p", { class: "quiet" }, "Steps that were stopped before or after the vote are not counted here. To find them, look up the asset on the Why tab."),
       ),
       section(
         "assets",
-        "Your data sets",
-        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
-        rows("assets", "Data sets", ["Data set", "Class", "Personal or classed columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
-        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last partition if a data set has partitions. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
+        "Your assets",
+        el("p", {}, said.assets_count ? [`Your node has records for ${counted(said.assets_count, "asset")}`, said.classes.length ? [". By class: ", row(said.classes.map(([dataClass, count]) => [codeName(dataClass), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no records for your organization's assets yet."),
+        rows("assets", "Assets", ["Asset", "Data class", "PII and classified columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
+        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the latest version of an asset, or its last partition if it is partitioned. “Possible PII” marks unclassified columns whose names suggest personal data. This check can miss some PII.") : null,
       ),
     ],
   };
@@ -80,22 +80,22 @@ function rows(key, label, heads, all, count) {
   return all.length > 0 && [
     table(`${key}-first`, label, heads, all.slice(0, OPEN_MAX), { stacks: true }),
     rest.length ? folded(key, `${rest.length} more`, table(`${key}-rest`, `${label}, continued`, heads, rest, { stacks: true })) : null,
-    count > all.length ? el("p", {}, `Rows that are not listed: ${(count - all.length).toLocaleString()}.`) : null,
+    count > all.length ? el("p", {}, `Additional rows not shown: ${(count - all.length).toLocaleString()}.`) : null,
   ];
 }
 
 function columns({ classed, guessed, columns: count }) {
   const byClass = grouped(Object.keys(classed), (name) => classed[name].join(", "));
-  const lines = [...byClass, ...(guessed.length ? [["looks personal", guessed]] : [])];
-  if (!lines.length) return el("span", { class: "quiet" }, count ? "none has a class" : "unknown: its record names no columns");
+  const lines = [...byClass, ...(guessed.length ? [["possible PII", guessed]] : [])];
+  if (!lines.length) return el("span", { class: "quiet" }, count ? "no classified columns" : "unknown (the record lists no columns)");
   return lines.map(([kind, names]) => el("div", {}, row(names.map(codeName), NAMED_MAX), " ", badge("marked", kind)));
 }
 
 function exportRule({ kind, is_unseen: isUnseen, own_writes: writes, review }) {
   return [
-    el("div", {}, isUnseen && kind === "unlisted" ? "Its step returns no table. It runs only if each input is a closed export." : KINDS[kind]),
-    writes.length ? el("div", {}, badge("marked", "own writes"), " Its code seems to write or upload data itself: ", row(writes.map(codeName), NAMED_MAX), ".") : null,
-    review ? el("div", {}, "Decide with ", command(review), ".") : null,
+    el("div", {}, isUnseen && kind === "unlisted" ? "The step does not return a table, so it runs only if every input is a closed (allowlisted) export." : KINDS[kind]),
+    writes.length ? el("div", {}, badge("marked", "direct writes"), " The step's code appears to write or upload data directly: ", row(writes.map(codeName), NAMED_MAX), ".") : null,
+    review ? el("div", {}, "To review this export, run: ", command(review)) : null,
   ];
 }
 
@@ -112,9 +112,9 @@ function exportColumns({ asset, coalition, columns: byState }) {
 function health({ coalitions, audit_mode: patterns }) {
   const problems = [...new Map(coalitions.flatMap((each) => each.problems).map((problem) => [problem.sentence, problem])).values()];
   return [
-    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, `${problem.sentence}. `, problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " It votes, and sees no problem with itself or a partner."),
-    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". ", command("comity audit-mode report"), " shows what they would do, and ", command("comity audit-mode end ASSET"), " enforces them.") : null,
-    el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its keys and settings."),
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((problem) => el("span", {}, `${withPeriod(problem.sentence)} `, problem.command ? command(problem.command) : null)))] : el("p", {}, badge("connected", "healthy"), " Your node is voting and has detected no problems with itself or its partners."),
+    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(codeName), NAMED_MAX), ". Run ", command("comity audit-mode report"), " to see what the rules would do, or ", command("comity audit-mode end ASSET"), " to enforce them.") : null,
+    el("p", { class: "quiet" }, "To check the node's keys and settings as well, run ", el("code", {}, "comity node doctor"), "."),
   ];
 }
 
@@ -123,12 +123,12 @@ function waiting({ said: { rows: listed, count }, yours: { length: yours } }, co
   const kinds = grouped(listed, kind);
   const parts = [
     [kinds.get("step")?.length, "step", "steps"],
-    [kinds.get("review")?.length, "step for a review of its code", "steps for a review of their code"],
-    [kinds.get("result")?.length, "result for approval", listed.some((each) => each.needs.some((need) => need.parameters?.more)) ? "or more results for approval" : "results for approval"],
-    [count - listed.length, "further request"],
-    ...coalitions.map(({ name, changes }) => [changes, `change of the coalition ${name}`, `changes of the coalition ${name}`]),
+    [kinds.get("review")?.length, "step awaiting code review", "steps awaiting code review"],
+    [kinds.get("result")?.length, "result awaiting approval", listed.some((each) => each.needs.some((need) => need.parameters?.more)) ? "or more results awaiting approval" : "results awaiting approval"],
+    [count - listed.length, "other request"],
+    ...coalitions.map(({ name, changes }) => [changes, `proposed change to the coalition ${name}`, `proposed changes to the coalition ${name}`]),
     ...coalitions.map(({ name, wrong }) => [wrong, `problem with your data in ${name}`, `problems with your data in ${name}`]),
   ].filter(([number]) => number > 0);
-  if (!parts.length) return "Nothing waits.";
-  return [el("p", {}, row(parts.map((each) => counted(...each))), "."), el("p", { class: "actions" }, el("a", { class: yours ? "button primary" : "button", href: "#/waiting", id: "to-waiting" }, yours ? `Answer ${counted(yours, "request")}` : "See what waits"))];
+  if (!parts.length) return "Nothing is waiting.";
+  return [el("p", {}, row(parts.map((each) => counted(...each))), "."), el("p", { class: "actions" }, el("a", { class: yours ? "button primary" : "button", href: "#/waiting", id: "to-waiting" }, yours ? `Respond to ${counted(yours, "request")}` : "View waiting requests"))];
 }

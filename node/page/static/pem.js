@@ -10,12 +10,12 @@ const BYTES_MAX = 16_384;
 
 /** The DER bytes of an unencrypted PKCS#8 key. */
 export async function privateKeyOf(pem, passphrase) {
-  if (pem.length > BYTES_MAX) throw new Error("this file is too long for a private key");
+  if (pem.length > BYTES_MAX) throw new Error("This file is too large to be a private key.");
   const found = /-----BEGIN (ENCRYPTED )?PRIVATE KEY-----([A-Za-z0-9+/=\s]+)-----END (ENCRYPTED )?PRIVATE KEY-----/.exec(pem);
-  if (!found) throw new Error("no private key in PEM");
+  if (!found) throw new Error("This file does not contain a private key in PEM format.");
   const der = Uint8Array.from(atob(found[2].replace(/\s/g, "")), (letter) => letter.charCodeAt(0));
   if (!found[1]) return der;
-  if (!passphrase) throw new Error("this key is under a passphrase: type it above");
+  if (!passphrase) throw new Error("This key is encrypted. Enter its passphrase and try again.");
   return opened(der, passphrase);
 }
 
@@ -29,7 +29,7 @@ async function opened(der, passphrase) {
     sequence(plain); // one of 256 wrong passphrases leaves a valid padding, but no key
     return plain;
   } catch {
-    throw new Error("the passphrase is wrong, or the file is damaged");
+    throw new Error("The passphrase is incorrect, or the key file is corrupted.");
   }
 }
 
@@ -51,7 +51,7 @@ function scheme(der) {
   } catch {
     // What is no DER is told like what is another scheme.
   }
-  throw new Error("this key is encrypted in a way that this page does not open");
+  throw new Error("This key uses an encryption scheme that the web UI does not support.");
 }
 
 const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
@@ -59,7 +59,7 @@ const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2,
 /** The items of a DER sequence: `{ tag, value, bytes }`, the latter with tag and length. */
 function sequence(bytes) {
   const outer = item(bytes, 0);
-  if (outer.tag !== 0x30 || outer.bytes.length !== bytes.length) throw new Error("no sequence");
+  if (outer.tag !== 0x30 || outer.bytes.length !== bytes.length) throw new Error("expected a DER sequence");
   const items = [];
   for (let at = 0; at < outer.value.length; at += items[items.length - 1].bytes.length) items.push(item(outer.value, at));
   return items;
@@ -70,11 +70,11 @@ function item(bytes, at) {
   let head = 2;
   if (size >= 0x80) {
     const count = size - 0x80;
-    if (count < 1 || count > 2) throw new Error("no length");
+    if (count < 1 || count > 2) throw new Error("invalid DER length");
     size = parseInt(hex(bytes.subarray(at + 2, at + 2 + count)), 16);
     head += count;
   }
   const end = at + head + size;
-  if (!(end <= bytes.length)) throw new Error("it ends too early");
+  if (!(end <= bytes.length)) throw new Error("unexpected end of data");
   return { tag: bytes[at], value: bytes.subarray(at + head, end), bytes: bytes.subarray(at, end) };
 }

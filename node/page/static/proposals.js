@@ -12,17 +12,17 @@ export function proposalCard(each) {
   return el(
     "article",
     { class: "card", "aria-labelledby": `p-${key}` },
-    el("h3", { id: `p-${key}` }, `${each.member} proposes: `, each.changes.map((change) => change.message).join("; ") || "the same members and rules", "."),
+    el("h3", { id: `p-${key}` }, `${each.member} proposes: `, each.changes.map((change) => change.message).join("; ") || "no changes to members or rules", "."),
     each.reason ? el("p", {}, "Reason: ", quoted(each.reason)) : null,
     facts(
-      ["signed by", each.signed.join(", ") || "nobody"],
-      declined.length && ["declined by", declined.map(([member, why]) => (why ? `${member} (${why})` : member)).join(", ")],
-      ["needs", `the signatures of ${each.needed} members`, signed.length ? `. Signatures of newcomers do not count towards these: ${signed.join(", ")}` : null, unsigned.length ? `. Newcomers have to sign, too. Not yet: ${unsigned.join(", ")}` : null],
-      ["open until", time(each.until)],
-      ["draft", id(each.draft)],
+      ["Signed by", each.signed.join(", ") || "no one yet"],
+      declined.length && ["Declined by", declined.map(([member, why]) => (why ? `${member} (${why})` : member)).join(", ")],
+      ["Requires", `signatures from ${each.needed} members`, signed.length ? `. Signatures from these invitees do not count toward that number: ${signed.join(", ")}` : null, unsigned.length ? `. These invitees must also sign: ${unsigned.join(", ")}` : null],
+      ["Expires", time(each.until)],
+      ["Draft ID", id(each.draft)],
     ),
-    each.state === "ballot" ? el("p", { class: "deed" }, "Enough members have signed it. The nodes choose it by themselves.") : null,
-    each.awaited.length ? el("p", {}, `Too few nodes have taken part. Not yet: ${each.awaited.join(", ")}.`) : null,
-    each.yours ? el("p", { class: "deed" }, "Your organization has not answered. The person who holds its key looks at the rules and signs them: ", command("comity coalition proposals")) : null,
+    each.state === "ballot" ? el("p", { class: "deed" }, "Enough members have signed this proposal. The nodes will now vote on adopting it automatically.") : null,
+    each.awaited.length ? el("p", {}, `Too few nodes have participated so far. Waiting for: ${each.awaited.join(", ")}.`) : null,
+    each.yours ? el("p", { class: "deed" }, "Your organization has not responded. The holder of your organization key can review and sign the proposal, starting with: ", command("comity coalition proposals")) : null,
   );
 }

@@ -17,7 +17,7 @@ export function hex(bytes) {
 }
 
 export function unhex(value) {
-  if (!/^([0-9a-f]{2})*$/.test(value)) throw new Error("not hex");
+  if (!/^([0-9a-f]{2})*$/.test(value)) throw new Error("invalid hexadecimal string");
   return Uint8Array.from(value.match(/../g) || [], (pair) => parseInt(pair, 16));
 }
 
@@ -46,14 +46,14 @@ export async function keyId(publicKey) {
  */
 export async function openIntent(bytes, wantedId, kind = "intent") {
   const record = decode(bytes);
-  if (!Array.isArray(record) || record.length !== 4 || record[0] !== PAYLOAD_TYPE) throw new Error("not a record");
+  if (!Array.isArray(record) || record.length !== 4 || record[0] !== PAYLOAD_TYPE) throw new Error("The node's response is not a valid record.");
   const [, headerBytes, , bodyBytes] = record;
   const id = hex(await sha256(preAuthentication(headerBytes)));
-  if (id !== wantedId) throw new Error("the node answered with another record than was asked for");
+  if (id !== wantedId) throw new Error("The node returned a different record from the one requested.");
   const header = decode(headerBytes);
   const digest = await sha256(bodyBytes);
   if (header.kind !== kind || header.body.form !== "clear" || hex(header.body.digest) !== hex(digest))
-    throw new Error("the body is not the one that was signed");
+    throw new Error("The record's body does not match its signed header.");
   return { id, header, body: decode(bodyBytes), digest };
 }
 

@@ -1,6 +1,7 @@
 // An audit report of the shown coalition, for a period, as the zip file that `comity verify` takes.
 
 import { codeName, el } from "./dom.js";
+import { formatError } from "./sentence.js";
 import { file, get } from "./server.js";
 
 const DAY_MS = 86_400_000;
@@ -15,26 +16,26 @@ export async function report(state, again) {
     event.preventDefault();
     if (state.busy) return;
     const name = `report-${period.since}-to-${period.until}.zip`;
-    Object.assign(state, { busy: true, failed: false, said: "Your node is writing the report. That can take some minutes." });
+    Object.assign(state, { busy: true, failed: false, said: "Your node is generating the report. This can take a few minutes." });
     again("outcome");
     try {
       const href = URL.createObjectURL(await file("/api/reports", period));
       el("a", { href, download: name }).click();
       setTimeout(() => URL.revokeObjectURL(href), 60_000);
-      Object.assign(state, { busy: false, said: `Your browser saves ${name}. Open report.html in it first.` });
+      Object.assign(state, { busy: false, said: `Downloading ${name}. To read the report, extract the archive and open report.html.` });
     } catch (error) {
-      Object.assign(state, { busy: false, failed: true, said: `No report was made: ${error.message}${error.hint ? `; ${error.hint}` : ""}.` });
+      Object.assign(state, { busy: false, failed: true, said: `Could not generate the report: ${formatError(error)}` });
     }
     again("outcome");
   };
   return {
-    title: "Report",
+    title: "Audit report",
     data: { coalition, said: state.said },
     content: [
-      el("h1", { id: "title", tabindex: "-1" }, "Report"),
-      el("p", { class: "lead" }, "Your node signs a report of its decisions in the coalition ", codeName(coalition), ". An auditor checks the zip file offline, with ", el("code", {}, "comity verify"), "."),
+      el("h1", { id: "title", tabindex: "-1" }, "Audit report"),
+      el("p", { class: "lead" }, "Download a signed report of your node's decisions in the coalition ", codeName(coalition), ". An auditor can verify the ZIP file offline with ", el("code", {}, "comity verify"), "."),
       state.said ? el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, state.said) : null,
-      el("form", { class: "card", on: { submit } }, day("since", "First day, in UTC"), day("until", "Last day, in UTC"), el("p", {}, "Its page and tables name no people. Its proofs hold their names, and the reasons that they wrote."), el("p", { class: "actions" }, el("button", { id: "report", class: "primary", disabled: state.busy }, "Download"))),
+      el("form", { class: "card", on: { submit } }, day("since", "First day (UTC)"), day("until", "Last day (UTC)"), el("p", {}, "The report's HTML page and tables do not identify individuals. However, the proofs included in the file contain people's names and any reasons they entered."), el("p", { class: "actions" }, el("button", { id: "report", class: "primary", disabled: state.busy }, "Download"))),
     ],
   };
 }

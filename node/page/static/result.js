@@ -5,7 +5,7 @@ import { drafts, signingTime, why } from "./approve.js";
 import { cell, codeName, el, list, pagedTable, time } from "./dom.js";
 import { labelled } from "./labelled.js";
 import { aboutVersion, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
-import { made, row, subject } from "./sentence.js";
+import { formatError, made, row, subject, withPeriod } from "./sentence.js";
 import { get, post } from "./server.js";
 
 const HOLDS_DAYS = 7; // as an approval of a request at most
@@ -27,7 +27,7 @@ export async function result(version, key, state, again) {
       const record = await sign({ ...key, member, credential, coalition: hex(header.coalition) }, await signingTime());
       focus = keep(await post(path, { record: toBase64(record.bytes) })) || focus;
     } catch (error) {
-      Object.assign(state, { said: `Not done: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
+      Object.assign(state, { said: `The action failed: ${formatError(error)}`, failed: true });
     }
     state.busy = "";
     again(focus);
@@ -35,17 +35,17 @@ export async function result(version, key, state, again) {
   const submit = (as, sign, words) => send("/api/records", as, sign, () => { state.said = words; drafts.delete(version); });
   const look = () => send("/api/looks", may[0], (person, at) => aboutVersion(person, shown, at, "looked"), (parts) => { state.parts = parts; return "part-0"; });
   const view = { said, shown, may, key, state, again, submit };
-  const outcome = state.busy === "/api/looks" ? "Your node reads the file. A large table takes a minute." : state.busy ? "Your answer is being submitted." : state.said;
+  const outcome = state.busy === "/api/looks" ? "Your node is reading the file. This can take a minute for a large table." : state.busy ? "Submitting your response." : state.said;
   return {
     title: "Result",
     data: { ...said, state },
     content: [
       el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Result: ", made([{ asset: body.asset, items: 1, partitions: [body.partition] }], header.member)),
       labelled(said.facts),
-      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? [el("p", { class: "quiet narrow" }, "Scroll a wide table sideways to see all its columns."), state.parts.map((content, number) => part(view, content, number))] : invitation(view, look)),
+      el("section", { class: "card", "aria-label": "Data preview" }, state.parts ? [el("p", { class: "quiet narrow" }, "Scroll wide tables sideways to see all columns."), state.parts.map((content, number) => part(view, content, number))] : invitation(view, look)),
       outcome && el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, outcome),
       said.copies.map((copy, number) => answers(view, copy, number)),
-      el("p", { class: "quiet" }, "Digest of the content, from the signed record: ", el("code", { class: "whole", id: "digest" }, hex(body.content.digest))),
+      el("p", { class: "quiet" }, "Content digest (from the signed record): ", el("code", { class: "whole", id: "digest" }, hex(body.content.digest))),
     ],
   };
 }
@@ -53,13 +53,13 @@ export async function result(version, key, state, again) {
 /** The button for a look, or the reason why there is none. */
 function invitation({ said, shown, may }, look) {
   const why = (...words) => el("p", { id: "no-look" }, words);
-  if (said.ended) return why(`The rows are not shown any more: ${said.ended}.`);
-  if (said.role !== "operator") return why("Your link only lets you read the facts. To see the rows and to answer, ask for a link that ", el("code", {}, "comity page"), " prints without ", el("code", {}, "--look-only"), ".");
-  if (!may.length) return why(`Only a person of ${shown.header.member} who may approve this result sees its rows. The `, el("a", { href: "#/key" }, "key of this browser"), " has no such credential.");
-  if (said.setup) return why(`Your node cannot show rows yet. For that, ${said.setup}.`);
+  if (said.ended) return why(`The rows can no longer be displayed: ${withPeriod(said.ended)}`);
+  if (said.role !== "operator") return why("Your session is read-only. To view the rows and respond, ask your node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--look-only"), ".");
+  if (!may.length) return why(`Only people at ${shown.header.member} who are authorized to approve this result can view its rows. `, el("a", { href: "#/key" }, "This browser's key"), " does not have the required credential.");
+  if (said.setup) return why(`Your node is not set up to display rows: ${withPeriod(said.setup)}`);
   return [
-    el("p", {}, said.is_answer ? "You can see all figures of this answer." : "You can see the columns, the first rows, the smallest groups, and the changes since the last released version.", " Your node records that you looked."),
-    el("p", { class: "actions" }, el("button", { id: "look", class: "primary", on: { click: look } }, "Show the rows")),
+    el("p", {}, said.is_answer ? "You can view all the aggregates in this site response." : "You can preview the columns, the first rows, the smallest groups, and the changes since the last released version.", " Your node will record that you viewed the data."),
+    el("p", { class: "actions" }, el("button", { id: "look", class: "primary", on: { click: look } }, "Show rows")),
   ];
 }
 
@@ -75,15 +75,15 @@ function part({ state, again }, { name, title, notes, columns, rows }, number) {
 function answers(view, copy, number) {
   const { said, may, key, state, again, submit } = view;
   const given = copy.answers.map((each) => {
-    const click = () => submit(each, (person, at) => withdrawal(person, [each.record], at), "Your answer was withdrawn.");
+    const click = () => submit(each, (person, at) => withdrawal(person, [each.record], at), "Your response was withdrawn.");
     const isMine = each.key === key?.id && said.role === "operator" && copy.state !== "copied";
-    return [subject(each.by), each.declines ? " declined, " : " approved, ", time(each.at), " ", isMine && el("button", { id: `take-${number}-${each.record.slice(0, 16)}`, on: { click } }, "Withdraw it")];
+    return [subject(each.by), each.declines ? " declined on " : " approved on ", time(each.at), " ", isMine && el("button", { id: `take-${number}-${each.record.slice(0, 16)}`, on: { click } }, "Withdraw")];
   });
   const as = copy.state === "waiting" && may.find((each) => each.classes.some((role) => copy.lacks.includes(role)));
   if (!as && !given.length) return null;
   const button = (answer, words, focus) => el("button", { id: `${answer}-${number}`, class: "answer", on: { click: () => { Object.assign(state, { answer, to: copy.to, said: "" }); again(focus); } } }, words);
-  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(codeName)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", said.is_answer ? "sign" : "reason"))];
-  const title = `The copy for ${copy.named}`;
+  const buttons = () => [el("p", {}, "You are responding as ", subject(as.subject), ", with the role ", row(as.classes.map(codeName)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", said.is_answer ? "sign" : "reason"))];
+  const title = `Copy for ${copy.named}`;
   return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy, as) : buttons()));
 }
 
@@ -94,15 +94,15 @@ function question({ said, shown, state, again, submit }, { to: member, named }, 
     // The asker of a pooled query would read a reason.
     const reason = said.is_answer ? "no reason is given" : event.target.elements.reason?.value.trim();
     if (approves) submit(as, (person, at) => aboutVersion(person, shown, at, "released_to", { member }, at + HOLDS_DAYS * 86_400), "Your approval was submitted.");
-    else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decline was submitted.");
+    else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decision to decline was submitted.");
   };
   // A second click right after the first was meant for the button that stood here before.
   const once = (event) => { if (event.detail > 1) event.preventDefault(); };
   return el(
     "form",
     { class: "sure", "aria-labelledby": "sure", on: { submit: sign } },
-    el("p", { id: "sure" }, `You sign that ${named} ${approves ? "may get a" : "gets no"} copy of exactly this version.`, approves && ` The copy can be made within ${HOLDS_DAYS} days, and nobody can take it back.`, approves && !state.parts && " You have not seen its rows here."),
+    el("p", { id: "sure" }, `By signing, you ${approves ? "approve sending" : "decline to send"} a copy of this exact version to ${named}.`, approves && ` The approval is valid for ${HOLDS_DAYS} days, and a copy cannot be recalled once it is sent.`, approves && !state.parts && " You have not previewed the rows on this page."),
     approves || said.is_answer ? null : el("p", {}, why({ intent: shown.id })),
-    el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign the approval" : "Sign that you decline"), el("button", { id: "back", type: "button", on: { click: () => { state.answer = ""; again("title"); } } }, "Not now")),
+    el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign and approve" : "Sign and decline"), el("button", { id: "back", type: "button", on: { click: () => { state.answer = ""; again("title"); } } }, "Cancel")),
   );
 }

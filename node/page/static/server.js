@@ -2,12 +2,12 @@
 
 const KEPT = "comity page key";
 const CHOSEN = "comity coalition";
-const SILENT = "the node does not answer: it may have stopped";
+const SILENT = "The node is not responding. It may have stopped.";
 
 /** An error that the node explained. */
 export class Problem extends Error {
   constructor(said) {
-    super(said.message || "the node did not answer");
+    super(said.message || "The node did not respond.");
     this.code = said.code || "no_answer";
     this.hint = said.hint || "";
   }
@@ -49,7 +49,7 @@ async function asked(path, options = {}) {
     said = await answer.json();
   } catch {
     // Not the node's own words, but those of a proxy, perhaps.
-    said = { message: answer.status >= 502 ? SILENT : `the node answered with status ${answer.status}` };
+    said = { message: answer.status >= 502 ? SILENT : `The node responded with HTTP status ${answer.status}.` };
   }
   if (answer.status === 401) forgetSession();
   // A link may lead to a request of another coalition.

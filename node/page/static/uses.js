@@ -16,29 +16,29 @@ export async function uses(rest) {
   const own = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const periods = PERIODS.map(([count, words]) => [count === Number(days) ? el("strong", {}, words) : el("a", { href: usesOf(name, count), id: `days-${count}` }, words), " "]);
   const [copies, fetches] = [false, true].map((fetched) => [...grouped(said.copies.filter((copy) => copy.fetched === fetched), (copy) => copy.to)]);
-  const more = (count) => (count ? el("p", {}, `${count} more are not listed.`) : null);
+  const more = (count) => (count ? el("p", {}, `${count} more not shown.`) : null);
   return {
     title: "Uses",
     data: said,
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Uses of ", own(said.asset), said.partition ? [" (partition ", codeName(said.partition), ")"] : null),
       el("p", { class: "actions" }, "Show ", periods),
-      said.uses.length ? null : el("p", { class: "lead" }, "Your node knows no use in this time."),
+      said.uses.length ? null : el("p", { class: "lead" }, "Your node has no record of any use in this period."),
       list(said.uses.map((each) => used(each, own)), { id: "uses" }),
       more(said.uses_more),
-      copies.length ? el("h2", {}, "Copies for partners") : null,
+      copies.length ? el("h2", {}, "Copies sent to partners") : null,
       list(copies.map(copied), { id: "copies" }),
-      fetches.length ? el("h2", {}, "Tables that partners fetched") : null,
+      fetches.length ? el("h2", {}, "Tables fetched by partners") : null,
       list(fetches.map(copied), { id: "fetches" }),
       more(said.copies_more),
-      said.onward.length ? el("h2", {}, "Derived data that was passed on") : null,
-      list(said.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "every member" : each.to}, last `, time(each.last)]), { id: "onward" }),
-      said.looks.length ? el("h2", {}, "People who viewed its rows") : null,
-      list(said.looks.map((look) => [subject(look.who), ` looked at version ${look.generation}`, look.partition ? [" of the partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: "looks" }),
+      said.onward.length ? el("h2", {}, "Derived data sent to partners") : null,
+      list(said.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "all members" : each.to}, most recently on `, time(each.last)]), { id: "onward" }),
+      said.looks.length ? el("h2", {}, "People who viewed the rows") : null,
+      list(said.looks.map((look) => [subject(look.who), ` viewed version ${look.generation}`, look.partition ? [" of partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: "looks" }),
       more(said.looks_more),
-      said.made.length ? el("h2", {}, "Made from it") : null,
-      list(said.made.map((each) => [own(each.asset), each.member === said.member ? null : ` of ${each.member}`, `, last `, time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: "made" }),
-      said.unknown.length ? el("h2", {}, "What your node cannot know") : null,
+      said.made.length ? el("h2", {}, "Downstream assets") : null,
+      list(said.made.map((each) => [own(each.asset), each.member === said.member ? null : ` at ${each.member}`, ", last created on ", time(each.last), ", from ", row(each.inputs.map(own), NAMED_MAX)]), { id: "made" }),
+      said.unknown.length ? el("h2", {}, "What this page cannot show") : null,
       list(said.unknown, { id: "unknown" }),
     ],
   };
@@ -47,13 +47,13 @@ export async function uses(rest) {
 /** Who read the data set, for which purpose, and what was made. */
 function used(each, own) {
   const times = each.steps === 1 ? "once" : `${each.steps} times`;
-  const without = each.without_result ? `, ${each.without_result === each.steps ? "" : `${each.without_result} times `}without a result that your node knows` : "";
+  const without = each.without_result ? ` (${each.without_result === each.steps ? "" : `${each.without_result} `}with no result known to your node)` : "";
   return [
-    el("a", { href: `#/why/${each.intent}`, id: `u-${each.intent.slice(0, 16)}-${each.asset}` }, each.who ? subject(each.who, each.kind) : `Somebody of ${each.member}`),
+    el("a", { href: `#/why/${each.intent}`, id: `u-${each.intent.slice(0, 16)}-${each.asset}` }, each.who ? subject(each.who, each.kind) : `Someone at ${each.member}`),
     each.purpose ? [", for the purpose ", codeName(each.purpose)] : null,
-    ", to make ",
+    ", to create ",
     own(each.asset),
-    `: ${times}${without}, last `,
+    `: ${times}${without}, most recently on `,
     time(each.last),
   ];
 }
@@ -61,8 +61,8 @@ function used(each, own) {
 /** A partner, and its copies or its fetches, the newest first. */
 function copied([member, copies]) {
   const [last] = copies;
-  const part = last.partition ? [" of the partition ", codeName(last.partition)] : null;
-  const [got, one, several] = last.fetched ? ["was given", "the table", "tables"] : ["got", "a copy", "copies"];
-  const count = copies.length === 1 ? `${one} of` : `${copies.length} ${several}, the last of`;
+  const part = last.partition ? [" of partition ", codeName(last.partition)] : null;
+  const [got, one, several] = last.fetched ? ["fetched", "the table", "tables"] : ["received", "a copy", "copies"];
+  const count = copies.length === 1 ? `${one} of` : `${copies.length} ${several}, most recently`;
   return [`${member === "*" ? "Every organization" : member} ${got} ${count} version ${last.generation}`, part, ", ", time(last.at), last.approved_by.length ? [", approved by ", row(last.approved_by.map((each) => subject(each)))] : null];
 }

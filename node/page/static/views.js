@@ -4,7 +4,7 @@ import { approvalRow } from "./approve.js";
 import { chart } from "./chart.js";
 import { command } from "./commands.js";
 import { codeName, el, facts, folded, id, list, time } from "./dom.js";
-import { made, sentence } from "./sentence.js";
+import { made, sentence, withPeriod } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
 import { badge, because, rules, slots, stands, term, terms, vote, ways, wrong } from "./words.js";
@@ -15,12 +15,12 @@ const heading = (words) => el("h1", { id: "title", tabindex: "-1" }, words);
 export async function decided() {
   const said = await get("/api/decided");
   return {
-    title: "Decided",
+    title: "Decisions",
     data: said,
     content: [
-      heading("Decided"),
-      el("p", { class: "lead" }, said.rows.length ? "The newest decisions that your node knows: what may be made, and by which organization." : "Nothing was decided yet."),
-      el("p", {}, el("a", { href: "#/report", id: "to-report" }, "Download a report for an auditor")),
+      heading("Decisions"),
+      el("p", { class: "lead" }, said.rows.length ? "The most recent decisions recorded by your node, with the requested assets and the requesting organization." : "There are no decisions yet."),
+      el("p", {}, el("a", { href: "#/report", id: "to-report" }, "Download an audit report")),
       chart(said.days, said.parts_since),
       said.rows.map((row) =>
         el(
@@ -29,12 +29,12 @@ export async function decided() {
           el(
             "h2",
             {},
-            el("a", { href: `#/why/${row.decision}`, id: `d-${row.decision.slice(0, 16)}` }, row.slots.length ? made(row.slots, row.member) : "a request that your node does not know"),
+            el("a", { href: `#/why/${row.decision}`, id: `d-${row.decision.slice(0, 16)}` }, row.slots.length ? made(row.slots, row.member) : "a request unknown to your node"),
           ),
           el("p", { class: "who" }, badge(row.outcome), ` ${row.member}, `, time(row.t)),
         ),
       ),
-      said.older ? el("p", {}, "Older decisions are not listed. Look for the name of a data set under ", el("a", { href: "#/why", id: "to-why" }, "Why"), ".") : null,
+      said.older ? el("p", {}, "Older decisions are not listed. To find one, search for the asset on the ", el("a", { href: "#/why", id: "to-why" }, "Why"), " tab.") : null,
     ],
   };
 }
@@ -52,8 +52,8 @@ export async function why(name, state, ask) {
         },
       },
     },
-    el("label", { for: "why-name" }, "The name of a data set or a run, or any id"),
-    el("span", {}, el("input", { id: "why-name", name: "name", value: state.name ?? name, autocomplete: "off", spellcheck: "false", maxlength: 1024, on: { input: (event) => { state.name = event.target.value; } } }), el("button", { id: "why-go" }, "Why?")),
+    el("label", { for: "why-name" }, "Asset name, run, or any ID"),
+    el("span", {}, el("input", { id: "why-name", name: "name", value: state.name ?? name, autocomplete: "off", spellcheck: "false", maxlength: 1024, on: { input: (event) => { state.name = event.target.value; } } }), el("button", { id: "why-go" }, "Explain")),
   );
   if (!name) return { title: "Why", data: null, content: [heading("Why"), asked] };
   const said = await get("/api/why", { name });
@@ -64,19 +64,19 @@ export async function why(name, state, ask) {
       heading("Why"),
       asked,
       said.what === "run" ? el("p", { class: "lead" }, "Run ", codeName(said.name)) : null,
-      said.what === "asset" ? el("p", { class: "lead" }, "Data set ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the newest that your node knows.` : ". Your node knows no version of it.") : null,
+      said.what === "asset" ? el("p", { class: "lead" }, "Asset ", codeName(said.name), said.partition ? [", partition ", codeName(said.partition)] : null, said.actuation ? `. Version ${said.generation} is the latest version known to your node.` : ". Your node has no record of any version of this asset.") : null,
       el(
         "p",
         { class: "actions" },
-        said.actuation ? el("a", { class: "button", href: `#/lineage/${said.actuation}`, id: "to-lineage" }, "See what it was made from") : null,
-        said.what === "asset" ? [" ", el("a", { class: "button", href: usesOf(said.partition ? `${said.name}@${said.partition}` : said.name), id: "to-uses" }, "See who used it")] : null,
+        said.actuation ? el("a", { class: "button", href: `#/lineage/${said.actuation}`, id: "to-lineage" }, "View lineage") : null,
+        said.what === "asset" ? [" ", el("a", { class: "button", href: usesOf(said.partition ? `${said.name}@${said.partition}` : said.name), id: "to-uses" }, "View uses")] : null,
       ),
       marks(said.marks),
       said.wrong ? wrong(said.wrong, "asked") : null,
       said.refused.map((row, i) => stoppedCard(row, said, i)),
       said.unasked.map((each, i) => unaskedCard(each, said, i)),
       said.intents.map((each, i) => toldCard(each, said, i)),
-      said.intents_more ? el("p", {}, `${said.intents_more} older requests are not shown.`) : null,
+      said.intents_more ? el("p", {}, `Older requests not shown: ${said.intents_more}.`) : null,
     ],
   };
 }
@@ -87,15 +87,15 @@ const isOfCopy = (row) => row.codes.some((code) => code.startsWith("copy_"));
 
 /** A step or a copy that was stopped without a decision of the members, with the message that `comity why` prints. */
 function stoppedCard(row, reasons, i) {
-  const copy = "has_copy" in row ? "Your node holds back a version that was written" : "A copy for partners was withheld";
-  const step = row.step ? ["The step ", codeName(row.step), row.codes.includes("input_restricted") ? " has failed" : " was stopped"] : "The run was refused before its first step";
+  const copy = "has_copy" in row ? "Your node is withholding a version that has already been written" : "A copy for partners was withheld";
+  const step = row.step ? ["Step ", codeName(row.step), row.codes.includes("input_restricted") ? " failed" : " was stopped"] : "The run was refused before its first step";
   return el(
     "article",
     { class: "card stopped" },
     el("h2", {}, isOfCopy(row) ? copy : step),
-    el("p", { class: "who" }, time(row.at), row.run ? [", in the run ", codeName(row.run)] : null),
+    el("p", { class: "who" }, time(row.at), row.run ? [", in run ", codeName(row.run)] : null),
     row.message.replace(/^Comity: /, "").split("\n").map((line) => el("p", { class: "problem" }, el("bdi", {}, line))),
-    row.codes.map((code, j) => term({ code, parameters: {} }, reasons.codes, ["bridge", "cause", "node"], "cause", `s-${i}-${j}`)),
+    row.codes.map((code, j) => term({ code, parameters: {} }, reasons.codes, ["bridge", "cause", "node"], "Cause:", `s-${i}-${j}`)),
   );
 }
 
@@ -105,7 +105,7 @@ function unfinished({ work, intent }, reasons) {
   const last = [...newest.values()].findLast((row) => row.kind === "start");
   if (!last) return null;
   const isStopped = reasons.refused.some((row) => row.run === last.run && row.at >= last.at && `${row.step}.`.startsWith(`${intent.step}.`) && !isOfCopy(row));
-  return el("p", { class: isStopped ? "problem" : "quiet" }, isStopped ? "No result is recorded: the step was stopped, for the reason above." : "Your node knows no result yet. If the run has ended, its log says why.");
+  return el("p", { class: isStopped ? "problem" : "quiet" }, isStopped ? "No result was recorded, because the step was stopped for the reason shown above." : "Your node has no record of a result yet. If the run has finished, check its log for the reason.");
 }
 
 /** A step of a held run for which nobody could be asked yet. */
@@ -119,8 +119,8 @@ function unaskedCard(row, said, i) {
     folded(
       `unasked-${i}`,
       "Details",
-      facts(["run", codeName(row.run), ", step ", codeName(row.step)], ["held since", time(row.at)]),
-      row.causes.map((each, j) => term(each, said.codes, ["node", "cause"], "because", `a-${i}-c${j}`)),
+      facts(["Run", codeName(row.run), ", step ", codeName(row.step)], ["Paused since", time(row.at)]),
+      row.causes.map((each, j) => term(each, said.codes, ["node", "cause"], "Cause:", `a-${i}-c${j}`)),
     ),
   );
 }
@@ -139,20 +139,20 @@ function toldCard(each, said, i) {
     each.work.length ? [el("h3", {}, "Results"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
     unfinished(each, said),
     list((each.written ?? []).filter((row) => row.seen).map((row) => [codeName(row.asset), ": ", row.seen])),
-    el("p", { class: "actions" }, el("a", { class: "button", href: `#/intent/${asked.intent}`, id: `i-${asked.intent.slice(0, 16)}` }, "Read the request")),
+    el("p", { class: "actions" }, el("a", { class: "button", href: `#/intent/${asked.intent}`, id: `i-${asked.intent.slice(0, 16)}` }, "View request")),
     folded(
       `told-${i}`,
-      "Votes, and technical details",
+      "Votes and technical details",
       each.decision ? decision(each.decision, said, i, asked.open) : null,
       open ? undecided(asked, said, i) : null,
       ways(asked, said.codes, `y-${i}`),
       facts(
-        ["makes", slots(asked.assets)],
-        ["environment", asked.realm],
-        ["run", codeName(asked.run), asked.step ? [", step ", codeName(asked.step)] : null],
-        ["asked", time(asked.at)],
-        each.codes > 1 && ["with the code", id(asked.body.code.digest), each.code_before ? ["; the code was changed in between, before it was ", id(each.code_before)] : null],
-        ["request", id(asked.intent)],
+        ["Outputs", slots(asked.assets)],
+        ["Environment", asked.realm],
+        ["Run", codeName(asked.run), asked.step ? [", step ", codeName(asked.step)] : null],
+        ["Requested", time(asked.at)],
+        each.codes > 1 && ["Code digest", id(asked.body.code.digest), each.code_before ? [" (changed from ", id(each.code_before), ")"] : null],
+        ["Request ID", id(asked.intent)],
       ),
     ),
   );
@@ -163,9 +163,9 @@ const marks = (rows) => list(rows.map((each) => [badge("marked"), " ", each.mess
 
 function work(row, said, key) {
   const at = row.partition ? [" partition ", codeName(row.partition), row.last ? [" to ", codeName(row.last)] : null] : null;
-  if (row.discarded.some(({ code }) => code === "extract_served")) return ["read for queries, and not stored: ", codeName(row.asset), ", ", time(row.at)];
+  if (row.discarded.some(({ code }) => code === "extract_served")) return ["read for queries but not stored: ", codeName(row.asset), ", ", time(row.at)];
   const what = row.kind === "start" ? `started, attempt ${row.attempt}: ` : `${words(row.state).toLowerCase()}: `;
-  const discarded = row.discarded.map((each, i) => term(each, said.codes, ["bridge", "cause", "node"], "discarded, because", `${key}-${i}`));
+  const discarded = row.discarded.map((each, i) => term(each, said.codes, ["bridge", "cause", "node"], "Discarded:", `${key}-${i}`));
   return [what, codeName(row.asset), at, ", ", time(row.at), discarded, marks(row.marks), row.wrong ? wrong(row.wrong, key) : null];
 }
 
@@ -173,8 +173,8 @@ function decision(made, said, i, open) {
   const all = made.votes.length + made.votes_missing.length;
   const count = all === 1 ? "one vote" : `${all} votes`;
   return [
-    el("h3", {}, "Decided: ", badge(made.outcome)),
-    el("p", {}, time(made.t), ` by ${count}.`, made.quorum ? ` A decision needs ${made.quorum}.` : "", made.votes_missing.length ? ` ${made.votes_missing.length} of them are not held here.` : ""),
+    el("h3", {}, "Decision: ", badge(made.outcome)),
+    el("p", {}, "Decided on ", time(made.t), ` by ${count}.`, made.quorum ? ` The quorum is ${made.quorum}.` : "", made.votes_missing.length ? ` Your node is missing ${made.votes_missing.length} of the vote records.` : ""),
     made.outputs.map((output) =>
       el(
         "p",
@@ -184,11 +184,11 @@ function decision(made, said, i, open) {
         codeName(output.asset),
         output.partition ? [" partition ", codeName(output.partition)] : null,
         ": ",
-        output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : output.is_listed ? "no table" : "all columns but those of a withheld class",
-        output.obligations.map((obligation, j) => term(obligation, said.codes, ["obligation"], "on the condition", `o-${i}-${j}-${output.asset}`)),
+        output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : output.is_listed ? "no table" : "all columns except those in a withheld data class",
+        output.obligations.map((obligation, j) => term(obligation, said.codes, ["obligation"], "Obligation:", `o-${i}-${j}-${output.asset}`)),
       ),
     ),
-    el("h3", {}, "Vote by vote"),
+    el("h3", {}, "Individual votes"),
     made.votes.map((each, j) => ballot(each, said, `v-${i}-${j}`, open)),
   ];
 }
@@ -200,14 +200,14 @@ function ballot(each, said, key, open) {
     el("p", {}, el("strong", {}, each.member), " ", each.classes.map((group) => [badge(group.mode), " "])),
     each.classes.map((group, i) => terms(group.causes, group.needs, said.codes, `${key}-${i}`, open)),
     each.classes.every((group) => !group.causes.length && !group.needs.length)
-      ? el("p", { class: "quiet" }, "no objection")
+      ? el("p", { class: "quiet" }, "No objections.")
       : null,
   );
 }
 
 function undecided(asked, said, i) {
   return [
-    el("h3", {}, "So far"),
+    el("h3", {}, "Votes so far"),
     list(Object.entries(asked.votes || {}).map(([member, word]) => [`${member}: `, vote(word, said.codes)])),
     terms(asked.causes || [], asked.needs || [], said.codes, `u-${i}`, asked.open),
   ];
@@ -217,26 +217,26 @@ function undecided(asked, said, i) {
 export async function people() {
   const said = await get("/api/people");
   return {
-    title: "Connected",
+    title: "Members",
     data: said,
     content: [
-      heading("Connected"),
+      heading("Members"),
       el(
         "p",
         { class: "lead" },
-        `${said.reachable} of ${said.members.length} organizations of `,
+        `${said.reachable} of ${said.members.length} organizations in `,
         codeName(said.coalition_name),
-        ` are online. A decision needs ${said.quorum} of them. `,
+        ` are online. A decision requires a quorum of ${said.quorum}. `,
         !said.members.some((member) => member.self)
-          ? el("strong", {}, `${said.member} is no longer a member. Its node shows what it has, and takes part in no decision.`)
+          ? el("strong", {}, `${said.member} is no longer a member. Its node still shows the records it has stored, but no longer votes.`)
           : said.undecidable
-            ? el("strong", {}, `Problem: ${said.undecidable}.`)
+            ? el("strong", {}, `Problem: ${withPeriod(said.undecidable)}`)
             : said.quorum_reachable
               ? ""
-              : el("strong", {}, said.reachable < said.quorum ? "Nothing can be decided now. It goes on by itself when enough organizations are back." : "Nothing can be decided now, because not all votes count."),
+              : el("strong", {}, said.reachable < said.quorum ? "No decisions can be made right now. Voting resumes automatically when enough members reconnect." : "No decisions can be made right now, because some members' votes are not being counted."),
       ),
-      said.meeting.map((sentence) => el("p", {}, `Connections: ${sentence}.`)),
-      said.coalitions_out.map((coalition) => el("p", { class: "problem" }, "Your node takes no part in the coalition ", codeName(coalition.name), ` now: ${coalition.problem}.`)),
+      said.meeting.map((sentence) => el("p", {}, `Connections: ${withPeriod(sentence)}`)),
+      said.coalitions_out.map((coalition) => el("p", { class: "problem" }, "The coalition ", codeName(coalition.name), ` is currently unavailable on your node: ${withPeriod(coalition.problem)}`)),
       said.members.map((member) =>
         el(
           "article",
@@ -245,20 +245,20 @@ export async function people() {
           el(
             "p",
             { class: "who" },
-            badge(member.connected ? "connected" : "away", member.self ? "your organization" : member.connected ? "connected" : "cannot be reached"),
+            badge(member.connected ? "connected" : "away", member.self ? "your organization" : member.connected ? "connected" : "unreachable"),
             member.since ? [" since ", time(member.since)] : null,
           ),
-          member.counted || member.misbehaviour.proofs.every((proof) => proof.rule === "two_histories") ? null : el("p", {}, "Its votes do not count, because it signed two different votes at once."),
-          member.misbehaviour.two_histories ? el("p", { class: "problem" }, `Its node ${member.misbehaviour.two_histories}.`) : null,
-          member.problem ? el("p", { class: "problem" }, `Problem: ${member.problem}.`) : null,
-          member.cure ? el("p", { class: "commands" }, "This command helps: ", command(member.cure)) : null,
+          member.counted || member.misbehaviour.proofs.every((proof) => proof.rule === "two_histories") ? null : el("p", {}, "This member's votes are ignored because it signed two conflicting votes."),
+          member.misbehaviour.two_histories ? el("p", { class: "problem" }, `Problem: ${withPeriod(member.misbehaviour.two_histories)}`) : null,
+          member.problem ? el("p", { class: "problem" }, `Problem: ${withPeriod(member.problem)}`) : null,
+          member.cure ? el("p", { class: "commands" }, "Suggested command: ", command(member.cure)) : null,
         ),
       ),
       folded(
         "nodes",
         "Technical details",
         list(said.members.flatMap((member) => member.nodes.map((node) => [codeName(node.node), node.connected ? ", connected" : ", disconnected", " since ", time(node.since)]))),
-        facts(["this node", codeName(said.node)], ["configuration version", said.epoch], ["running since", time(said.started)]),
+        facts(["This node", codeName(said.node)], ["Configuration version (epoch)", said.epoch], ["Running since", time(said.started)]),
       ),
     ],
   };

@@ -23,26 +23,26 @@ export const placeOf = (row) => (row.version ? `#/result/${row.version}` : row.i
 export async function waiting(key) {
   const { said, yours, count: counted } = await waitingFor(key);
   const others = said.rows.filter((row) => !isYours(row));
-  const count = (rows, what) => (rows.length === 1 ? `One request waits for ${what}.` : `${rows.length} requests wait for ${what}.`);
+  const count = (rows, what) => (rows.length === 1 ? `One request is waiting for ${what}.` : `${rows.length} requests are waiting for ${what}.`);
   return {
     title: "Waiting",
     count: counted,
     data: said,
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Waiting"),
-      said.rows.length || said.proposals.length ? null : el("p", { class: "lead" }, "Nothing waits."),
-      yours.length ? el("p", { class: "lead" }, count(yours, "your answer")) : null,
+      said.rows.length || said.proposals.length ? null : el("p", { class: "lead" }, "Nothing is waiting."),
+      yours.length ? el("p", { class: "lead" }, count(yours, "your response")) : null,
       yours.map((row) => waitingCard(row, said)),
-      others.length ? el("p", { class: "lead" }, count(others, "others, or for something that is missing")) : null,
-      !key && others.some((row) => roles(row.needs).length) ? el("p", {}, "If you are asked to approve a request, ", el("a", { href: "#/key", id: "to-key" }, "make your key"), " first.") : null,
+      others.length ? el("p", { class: "lead" }, count(others, "someone else or for a missing requirement")) : null,
+      !key && others.some((row) => roles(row.needs).length) ? el("p", {}, "To approve requests, ", el("a", { href: "#/key", id: "to-key" }, "create your key"), " first.") : null,
       others.map((row) => waitingCard(row, said)),
-      said.count > said.rows.length ? el("p", {}, `Requests that wait and are not listed: ${said.count - said.rows.length}.`) : null,
-      said.proposals.length ? el("h2", {}, "Changes of the coalition") : null,
-      said.proposals.length > 1 ? el("p", {}, "Only one of them takes effect, and the others end.") : null,
+      said.count > said.rows.length ? el("p", {}, `Additional waiting requests not shown: ${said.count - said.rows.length}.`) : null,
+      said.proposals.length ? el("h2", {}, "Proposed coalition changes") : null,
+      said.proposals.length > 1 ? el("p", {}, "Only one of these proposals can take effect. The others then expire.") : null,
       said.proposals.map(proposalCard),
       said.wrong.length ? el("h2", {}, "Problems with your data") : null,
       said.wrong.map(wrongCard),
-      said.wrong_more ? el("p", {}, `Data sets that have problems and are not listed: ${said.wrong_more}.`) : null,
+      said.wrong_more ? el("p", {}, `Additional assets with problems not shown: ${said.wrong_more}.`) : null,
     ],
   };
 }
@@ -62,33 +62,33 @@ function waitingCard(row, said) {
   const key = (row.version || row.intent).slice(0, 16) || `${row.coalition}-${row.run}-${row.step}`;
   const silent = Object.entries(row.votes).filter(([, word]) => word === "silent");
   const copies = row.needs.some((each) => each.code.startsWith("copy_"));
-  const told = copies ? [row.member, " has made ", row.version ? `version ${row.assets[0].generations[0]} of ` : null, made(row.assets, row.member, row.realm), ", and partners get no copy yet."] : sentence({ ...row, open: true });
+  const told = copies ? [row.member, " created ", row.version ? `version ${row.assets[0].generations[0]} of ` : null, made(row.assets, row.member, row.realm), ", but no copy has been sent to partners yet."] : sentence({ ...row, open: true });
   return el(
     "article",
     { class: "card", "aria-labelledby": `w-${key}` },
     el("h2", { id: `w-${key}`, class: "sentence" }, told),
-    el("p", { class: "who" }, "Waits since ", time(row.at), row.coalition ? [" in the coalition ", codeName(row.coalition)] : null),
-    row.reads?.length ? el("p", {}, "It reads ", inRow(row.reads.map(codeName)), " data.") : null,
-    row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, it reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
+    el("p", { class: "who" }, "Waiting since ", time(row.at), row.coalition ? [" in the coalition ", codeName(row.coalition)] : null),
+    row.reads?.length ? el("p", {}, "This request reads data classified as ", inRow(row.reads.map(codeName)), ".") : null,
+    row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, this one reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
     row.may || row.version ? null : stands(row),
     because(row),
     rules(row),
-    row.reviews ? el("p", {}, "You can review its code, in a checkout of your own.") : null,
+    row.reviews ? el("p", {}, "You can review this request's code in your own checkout.") : null,
     row.signs ? el("p", {}, "You can sign this run.") : null,
     el(
       "p",
       { class: "actions" },
-      el("a", { class: isYours(row) ? "button primary" : "button", href: placeOf(row), id: `go-${key}` }, row.may || row.signs ? "Read and answer" : "Read more"),
-      row.why ? el("span", { class: "why-not" }, "You cannot approve it: ", row.why) : null,
+      el("a", { class: isYours(row) ? "button primary" : "button", href: placeOf(row), id: `go-${key}` }, row.may || row.signs ? "Review and respond" : "View details"),
+      row.why ? el("span", { class: "why-not" }, "You cannot approve this request: ", row.why) : null,
     ),
     // Commands name the coalition that the tab shows.
     row.elsewhere ? null : folded(
       key,
       "Details",
-      facts(["makes", slots(row.assets)], ["run", codeName(row.run), ", step ", codeName(row.step)], row.job && ["job", codeName(row.job)]),
+      facts(["Outputs", slots(row.assets)], ["Run", codeName(row.run), ", step ", codeName(row.step)], row.job && ["Job", codeName(row.job)]),
       terms(row.causes, row.needs, said.codes, key),
-      silent.length ? el("p", {}, `no answer from ${silent.map(([name]) => name).join(", ")}`) : null,
-      row.goes_on_by_itself ? el("p", { class: "deed" }, "It goes on by itself.") : null,
+      silent.length ? el("p", {}, `No response from ${silent.map(([name]) => name).join(", ")}`) : null,
+      row.goes_on_by_itself ? el("p", { class: "deed" }, "The step will resume automatically.") : null,
     ),
   );
 }

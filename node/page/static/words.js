@@ -2,49 +2,59 @@
 
 import { codeName, el, folded, id, list, quoted } from "./dom.js";
 import { command } from "./commands.js";
-import { roles, subject } from "./sentence.js";
+import { roles, subject, withPeriod } from "./sentence.js";
 
 const MODES = ["execute", "restrict", "defer", "refuse"];
 
 /** Comity's words for outcomes and standings, in those of people who do not know them. */
 const PLAIN = new Map([
-  ["asking", "being decided"],
+  ["asking", "voting"],
+  ["barred", "blocked"],
   ["counts", "valid"],
-  ["defer", "waits"],
-  ["deferred", "waits"],
+  ["defer", "waiting"],
+  ["deferred", "waiting"],
+  ["does not count", "invalid"],
   ["execute", "allowed"],
-  ["held", "waits"],
+  ["held", "waiting"],
+  ["in force", "active"],
   ["marked", "tainted"],
+  ["not yet", "not yet valid"],
+  ["of something else", "signed for different content"],
   ["permitted", "allowed"],
   ["refuse", "refused"],
-  ["restrict", "allowed in part"],
-  ["seen", "waits"],
-  ["unasked", "waits"],
+  ["restrict", "partly allowed"],
+  ["rolled_back", "rolled back"],
+  ["seen", "waiting"],
+  ["unasked", "waiting"],
 ]);
+
+/** Return the display name of a status value from the API. */
+export const formatStatus = (status) => PLAIN.get(status) || status;
+
 const STANDINGS = new Map([
-  ["asking", "The organizations are voting."],
-  ["deferred", "Something is missing."],
-  ["expired", "The time to decide is over."],
-  ["held", "Too few organizations can be reached. It goes on by itself when they are back."],
-  ["permitted", "The organizations have allowed it."],
-  ["refused", "The organizations have refused it."],
-  ["seen", "Your node knows no decision yet."],
-  ["stopped", "The organizations have allowed it, but it cannot begin: the rules have changed, or an approval or another record that it relied on no longer counts."],
-  ["unasked", "Something is missing, so nobody can be asked yet."],
-  ["withdrawn", "The organization that asked has withdrawn the request."],
+  ["asking", "The members are voting on this request."],
+  ["deferred", "This request is waiting for a requirement to be met."],
+  ["expired", "This request expired before it was decided."],
+  ["held", "Too few members are reachable. Voting resumes automatically when they reconnect."],
+  ["permitted", "The members allowed this request."],
+  ["refused", "The members refused this request."],
+  ["seen", "Your node has no record of a decision yet."],
+  ["stopped", "The members allowed this request, but the step cannot start. Either the rules have changed, or an approval or other record it relied on is no longer valid."],
+  ["unasked", "Voting cannot start until a missing requirement is met."],
+  ["withdrawn", "The requesting organization withdrew this request."],
 ]);
 
 /** Where a request stands, in a word and a sentence. */
 export function stands(said) {
   if (said.replaced_by) {
     const newer = el("a", { href: `#/intent/${said.replaced_by}`, id: `newer-${said.intent.slice(0, 16)}` }, id(said.replaced_by));
-    return el("p", { class: "who" }, badge("away", "replaced"), " The same run has asked again. The request that counts now is ", newer, ".");
+    return el("p", { class: "who" }, badge("away", "replaced"), " The same run submitted a newer request. The current request is ", newer, ".");
   }
   if (said.outdated && !said.stopped) {
-    const state = said.standing === "permitted" ? "The organizations allowed it, and your node knows of no work under it." : STANDINGS.get(said.standing) || "";
-    return el("p", { class: "who" }, badge("away", "outdated"), ` ${state} Data that it reads have a newer version, and this request does not cover that version.`);
+    const state = said.standing === "permitted" ? "The members allowed this request, and your node has no record that the step started." : STANDINGS.get(said.standing) || "";
+    return el("p", { class: "who" }, badge("away", "outdated"), ` ${state} One of its inputs now has a newer version, which this request does not cover.`);
   }
-  if (inPart(said)) return el("p", { class: "who" }, badge("restrict"), " The organizations have allowed a part of it.");
+  if (inPart(said)) return el("p", { class: "who" }, badge("restrict"), " The members allowed this request with restrictions.");
   const { standing, stopped, lapsed } = said;
   return el("p", { class: "who" }, badge(standing), " ", STANDINGS.get(stopped || lapsed ? "stopped" : standing) || "");
 }
@@ -58,26 +68,26 @@ export function because(asked) {
   const over = ["refused", "unasked"].includes(standing) || inPart(asked);
   const told = causes.filter((each) => over || each.code === "approval_declined");
   const missing = over ? [] : needs.filter((each) => each.code !== "approval");
-  const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", codeName(role)]);
-  const sentence = (cause) => cause.code === "approval_declined" ? declined(cause.parameters) : cause.message || (cause.rule ? ["the rule ", codeName(cause.rule), " says ", codeName(cause.code)] : codeName(cause.code));
-  return list([...told.map(sentence), ...approvals, ...missing.map((need) => [need.code.startsWith("copy_") ? "" : "needed: ", need.code === "code_review" ? review(sentence(need)) : sentence(need)])], { class: "because" });
+  const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["Required: approval from someone with the role ", codeName(role)]);
+  const sentence = (cause) => cause.code === "approval_declined" ? declined(cause.parameters) : cause.message || (cause.rule ? ["Rule ", codeName(cause.rule), " reports ", codeName(cause.code)] : codeName(cause.code));
+  return list([...told.map(sentence), ...approvals, ...missing.map((need) => [need.code.startsWith("copy_") ? "" : "Required: ", need.code === "code_review" ? review(sentence(need)) : sentence(need)])], { class: "because" });
 }
 
 /** The need of a review. Its sentence ends with the command, if somebody can review. */
 function review(message) {
-  const [, words, typed] = /^(.*)`(comity [^`]+)`$/s.exec(message) || [];
+  const [, words, typed] = /^(.*)`(comity [^`]+)`\.?$/s.exec(message) || [];
   return typed ? [words.replaceAll("spiffe://", ""), el("code", {}, typed)] : message;
 }
 
 /** Who declined a request, and why. */
 export function declined({ subject: by, reason }) {
-  return [subject(by), " declined it", reason ? [": ", quoted(reason)] : "."];
+  return [subject(by), " declined this request", reason ? [": ", quoted(reason)] : "."];
 }
 
 /** The sentences of the coalition's rules that hold a request up, in the words of their authors. */
 export function rules({ causes }) {
   const said = new Set(causes.filter((each) => each.rule && each.message && each.mode !== "restrict").map((each) => each.message));
-  return [...said].map((each) => el("p", { class: "rule" }, "The rules say: ", quoted(each)));
+  return [...said].map((each) => el("p", { class: "rule" }, "Policy rule: ", quoted(each)));
 }
 
 /** What a page of one code says, in the first of these families that has it. */
@@ -99,10 +109,10 @@ export function term(said, codes, families, begins, key, open = true) {
   const body = page_
     ? [
         el("p", {}, page_.meaning),
-        helps && el("p", {}, el("strong", {}, "Who can fix it: "), page_.who, ". ", page_.how),
+        helps && el("p", {}, el("strong", {}, "Who can fix it: "), withPeriod(page_.who), " ", page_.how),
         helps && list(page_.commands.map(command), { class: "commands" }),
       ]
-    : el("p", {}, "A rule of the coalition's policy says so. Its text: ", command("comity coalition show --full"));
+    : el("p", {}, "This comes from a rule in the coalition's policy. To read the rule, run: ", command("comity coalition show --full"));
   return el(
     "details",
     { id: `term-${key}`, class: "term" },
@@ -110,7 +120,7 @@ export function term(said, codes, families, begins, key, open = true) {
       "summary",
       { id: `term-${key}-summary` },
       el("span", { class: "begins" }, begins, " "),
-      said.rule ? ["the rule ", codeName(said.rule), " says "] : null,
+      said.rule ? ["rule ", codeName(said.rule), ": "] : null,
       said.message ? [el("bdi", {}, sentence), " "] : null,
       el("code", { class: "code" }, said.message ? said.code : sentence),
     ),
@@ -127,9 +137,9 @@ function plain(said) {
 export function terms(causes, needs, codes, key, open = true) {
   return [
     // A rule that restricts is no reason why something waits.
-    causes.map((cause, i) => term(cause, codes, ["cause", "node"], open && cause.mode === "restrict" ? "also restricted:" : "because", `${key}-c${i}`, open)),
+    causes.map((cause, i) => term(cause, codes, ["cause", "node"], open && cause.mode === "restrict" ? "Also restricted:" : "Cause:", `${key}-c${i}`, open)),
     needs.map((each, i) => [
-      term(each, codes, ["need", "node"], open ? "needs" : "needed", `${key}-n${i}`, open),
+      term(each, codes, ["need", "node"], open ? "Requires:" : "Required:", `${key}-n${i}`, open),
       open && each.deed && !each.deed.startsWith("comity ") ? el("p", { class: "deed" }, each.deed) : null,
     ]),
   ];
@@ -140,12 +150,12 @@ export function wrong(told, key) {
   return el(
     "div",
     { class: "wrong" },
-    el("p", {}, badge(told.state.replace(/_/g, ""), told.state.replace(/_/g, " ")), ` generation ${told.generation}: ${told.message}`),
-    list(told.causes.map((cause) => ["because ", cause.message])),
+    el("p", {}, badge(told.state.replace(/_/g, ""), formatStatus(told.state)), ` version ${told.generation}: ${told.message}`),
+    list(told.causes.map((cause) => ["Cause: ", cause.message])),
     el("p", { class: "deed" }, told.deed),
     folded(
       `wrong-${key}`,
-      "Codes and commands",
+      "Cause codes and commands",
       list(told.causes.map((cause) => el("code", {}, cause.code))),
       list(told.commands.map(command), { class: "commands" }),
     ),
@@ -154,8 +164,8 @@ export function wrong(told, key) {
 
 const FORESEEN = {
   execute: "would be permitted",
-  restrict: "would be permitted in part",
-  confirm: "would wait for a person's confirmation",
+  restrict: "would be permitted with restrictions",
+  confirm: "would require manual confirmation",
   defer: "would be deferred",
   refuse: "would be refused",
 };
@@ -166,13 +176,13 @@ export function ways(asked, codes, key) {
   return el(
     "details",
     { id: `ways-${key}`, class: "term" },
-    el("summary", { id: `ways-${key}-summary` }, el("span", { class: "begins" }, "done as "), el("code", { class: "code" }, asked.way), `: ${asked.way_reason}`),
+    el("summary", { id: `ways-${key}-summary` }, el("span", { class: "begins" }, "Execution mode: "), el("code", { class: "code" }, asked.way), ` (${asked.way_reason})`),
     el(
       "div",
       { class: "meaning" },
       asked.ways.map((each, i) => [
         el("p", {}, el("code", {}, each.way), ` ${FORESEEN[each.outcome] || each.outcome}`),
-        each.causes.map((cause, j) => term(cause, codes, ["cause", "node"], "because", `${key}-w${i}-${j}`)),
+        each.causes.map((cause, j) => term(cause, codes, ["cause", "node"], "Cause:", `${key}-w${i}-${j}`)),
       ]),
     ),
   );
@@ -181,13 +191,13 @@ export function ways(asked, codes, key) {
 /** What a member said: its vote as a word with a colour, or why there is none. */
 export function vote(word, codes) {
   if (MODES.includes(word)) return badge(word);
-  if (word === "silent") return badge("silent", "no answer");
+  if (word === "silent") return badge("silent", "no response");
   const meaning = page(codes, word, ["decline"]);
   return el("span", {}, badge("silent", "no vote"), " ", el("code", {}, word), meaning ? `: ${meaning.meaning}` : "");
 }
 
 /** A word that is also a colour: never a colour alone. */
-export function badge(kind, words = PLAIN.get(kind) || kind) {
+export function badge(kind, words = formatStatus(kind)) {
   return el("span", { class: `badge ${/^[a-z]+$/.test(kind) ? kind : "other"}` }, words);
 }
 
