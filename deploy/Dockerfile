@@ -1,14 +1,15 @@
-# A Comity node. Build it from the root of the repository:
+# The image of a Comity node. Build it from the repository root:
 #
 #     docker build -f deploy/Dockerfile -t comity-node .
 #
-# The node writes only to /var/lib/comity, so everything else may be read-only. docs/operate.md says how to run it.
+# The node writes only to /var/lib/comity, so the root filesystem can be read-only. See docs/operate.md.
 
 FROM python:3.13-slim-bookworm AS build
 COPY --from=ghcr.io/astral-sh/uv:0.9 /uv /usr/local/bin/uv
 WORKDIR /build
-# uv reads its override from pyproject.toml in the current folder, so the build needs no compiler.
+# uv reads a dependency override from pyproject.toml in the working directory, which avoids the need for a compiler.
 COPY pyproject.toml README.md LICENSE ./
+COPY scripts/tested_versions/comity.txt constraints.txt
 COPY src src
 COPY protocol protocol
 COPY attestation attestation
@@ -17,12 +18,14 @@ COPY node node
 COPY steps steps
 COPY dagster_bridge dagster_bridge
 # Pooled queries, agents' queries, and release reviews read tables on the node, so they need `tables` and `duckdb`.
+# The constraints pin each dependency to its tested version, and uv verifies the downloads against their hashes.
 RUN uv venv --python /usr/local/bin/python3 /opt/comity \
-    && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python '.[node,tables,duckdb]'
+    && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python \
+        --constraint constraints.txt '.[node,tables,duckdb]'
 
 FROM python:3.13-slim-bookworm
 COPY --from=build /opt/comity /opt/comity
-# The user is a number, so that an orchestrator can see that it is not root.
+# The user ID is numeric so that Kubernetes can verify `runAsNonRoot`.
 RUN mkdir -m 0700 /var/lib/comity && chown 10001:10001 /var/lib/comity
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
     COMITY_HOME=/var/lib/comity/home \
@@ -34,8 +37,8 @@ USER 10001:10001
 WORKDIR /var/lib/comity
 VOLUME /var/lib/comity
 EXPOSE 4001/tcp
-# Docker accepts only the statuses 0 and 1. The command asks the node over its socket, with the reader's token.
-# A node without a quorum is healthy, because a restart would not help.
+# Docker accepts only exit statuses 0 and 1. The command queries the node over its socket with the reader's token.
+# A node without a quorum still reports healthy, because restarting it would not help.
 HEALTHCHECK --interval=30s --timeout=10s --start-period=90s --retries=3 \
     CMD comity node status --json >/dev/null || exit 1
 STOPSIGNAL SIGTERM

@@ -223,18 +223,41 @@ def test_each_requirement_has_a_tested_version_and_no_index_is_named():
         assert list(wanted.specifier.filter(versions)), f"{wanted}: run scripts/renew-versions --keep"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
-def test_the_tested_version_is_installed_unless_the_index_lacks_it(tmp_path, tested, installed):
+def test_every_pin_has_hashes_for_all_platforms():
+    for path in ROOT.glob("scripts/tested_versions/*.txt"):
+        pins = path.read_text().replace("\\\n", "").splitlines()
+        assert [pin for pin in pins if "--hash=sha256:" not in pin] == []
+        # A partial mirror lists only the wheel for its own platform.
+        compiled = [pin for pin in pins if pin.startswith(("cffi==", "numpy==", "pyyaml=="))]
+        assert min(pin.count("--hash") for pin in compiled) > 10
+
+
+def install_sample(tmp_path, pin):
+    """Run `install_tested` against an index that has versions 1 and 2 of a package."""
     for version in "12":
         with zipfile.ZipFile(tmp_path / f"sample-{version}-py3-none-any.whl", "w") as wheel:
             info = f"sample-{version}.dist-info"
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: sample\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{info}/RECORD", "")
-    (tmp_path / "pins.txt").write_text(f"sample=={tested}\n")
+    (tmp_path / "pins.txt").write_text(f"{pin}\n")
     script = 'source "$0"; tested=$1; install_tested pins.txt --no-index -f "$1" --target "$1/to" --python "$2" sample'
     command = ["bash", "-euc", script, ROOT / "scripts/_environment", tmp_path, sys.executable]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tested", "installed"), [("1", "1"), ("3", "2")])
+def test_the_tested_version_is_installed_unless_the_index_lacks_it(tmp_path, tested, installed):
+    done = install_sample(tmp_path, f"sample=={tested}")
+    assert done.returncode == 0, done.stderr
     assert (tmp_path / "to" / f"sample-{installed}.dist-info").is_dir()
-    assert ("Resolving freely" in done.stderr) == (tested != installed)
+    assert ("unpinned versions" in done.stderr) == (tested != installed)
+
+
+@pytest.mark.slow
+def test_a_hash_mismatch_does_not_fall_back_to_unpinned_versions(tmp_path):
+    done = install_sample(tmp_path, f"sample==1 --hash=sha256:{'0' * 64}")
+    assert done.returncode != 0
+    assert "doesn't match its hash" in done.stderr
+    assert not list(tmp_path.glob("to/sample-*"))

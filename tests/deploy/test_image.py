@@ -104,6 +104,12 @@ def test_bases_are_pinned_and_tools_of_building_stay_behind() -> None:
     assert all(re.search(r":\d+\.\d+ ", rest) for rest in outside)
 
 
+def test_dependencies_are_installed_at_their_pinned_versions() -> None:
+    assert ("COPY", "scripts/tested_versions/comity.txt constraints.txt") in instructions()
+    (install,) = (rest for word, rest in instructions() if word == "RUN" and "pip install" in rest)
+    assert "--constraint constraints.txt" in install
+
+
 def test_it_runs_as_a_number_that_is_not_root_and_keeps_all_in_one_place() -> None:
     words = [word for word, _ in instructions()]
     assert last("USER") == f"{NOBODY}:{NOBODY}"
@@ -206,7 +212,7 @@ def link_image_packages(prefix: Path) -> None:
     """Create a virtual environment that links only to the packages that the Dockerfile installs."""
     venv.create(prefix, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(prefix)}))
-    (extras,) = re.findall(r"pip install .* '\.\[(.*)\]'", FILE.read_text())
+    (extras,) = re.findall(r"'\.\[(.*)\]'", FILE.read_text())
     installed = Path(sysconfig.get_path("purelib"))
     by_name = {canonicalize_name(each.name): each for each in distributions(path=[str(installed)])}
     needed = brought(by_name.values(), extras.split(","))
