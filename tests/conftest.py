@@ -20,6 +20,8 @@ from hypothesis import settings
 ROOT = Path(__file__).resolve().parents[1]
 SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow(_file)?\b", re.MULTILINE)
 THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
+VECTORS = Path(os.environ.get("COMITY_VECTORS") or ROOT.parent / "shared" / "vectors")
+NO_VECTORS = "The third-party test vectors were not found. Set COMITY_VECTORS to their directory."
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
 _cases = defaultdict[str, Iterator[int]](itertools.count)
 
@@ -132,18 +134,24 @@ def no_time_limit_if_thorough():
 
 @pytest.fixture(scope="session")
 def vectors() -> Path:
-    """Return the folder of test vectors that others made: `$COMITY_VECTORS`, or `../shared/vectors`.
+    """Return the directory of third-party test vectors: `$COMITY_VECTORS`, or `../shared/vectors`.
 
-    They are not part of the repository. Where they are absent the test is skipped; in CI it fails.
+    The vectors are not part of the repository, so the test is skipped if they are absent. A `COMITY_VECTORS` that
+    points nowhere is an error.
     """
-    named = os.environ.get("COMITY_VECTORS")
-    folder = Path(named) if named else ROOT.parent / "shared" / "vectors"
-    if folder.is_dir():
-        return folder
-    reason = f"no outside vectors: {folder} is not a folder (COMITY_VECTORS names another)"
-    if os.environ.get("CI") == "true":
-        pytest.fail(f"{reason}; CI has them")
-    pytest.skip(reason)
+    if VECTORS.is_dir():
+        return VECTORS
+    if os.environ.get("COMITY_VECTORS"):
+        pytest.fail(f"COMITY_VECTORS is not a directory: {VECTORS}")
+    pytest.skip(NO_VECTORS)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print a notice if tests were skipped because the third-party vectors are absent."""
+    count = sum(NO_VECTORS in str(report.longrepr) for report in terminalreporter.stats.get("skipped", ()))
+    if count:
+        terminalreporter.section("NOTICE", yellow=True)
+        terminalreporter.line(f"{NO_VECTORS} Tests skipped for this reason: {count}.")
 
 
 @pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["no-gossip", "gossip"])

@@ -1,0 +1,45 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  # The two commands from the README, run as an unprivileged user.
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          # The compatibility tests read earlier releases from the Git history.
+          fetch-depth: 0
+          persist-credentials: false
+      - run: scripts/demo
+      # With CI=true, tests would fail instead of skipping when an optional program is missing.
+      - run: env -u CI scripts/test
+
+  # Every test and check. The scripts install Debian packages, and some tests create network and mount namespaces,
+  # so this job runs as root in a privileged container.
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: node:20-bookworm
+      options: --privileged --init --shm-size 8g
+    steps:
+      - run: apt-get update && apt-get install --yes python3-dev python3-pip python3-venv
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
