@@ -39,11 +39,14 @@ def assembled(names: Collection[str]) -> typer.Typer:
     app = typer.Typer(
         name="comity",
         cls=Commands,
-        help="Govern data pipelines under signed rules, alone or with partners.",
-        epilog="Start with [cyan]comity init clinic.example[/cyan] in your project: see docs/quickstart.md.\n\n"
-        "To join or found a coalition instead, start with [cyan]comity node init[/cyan].\n\n"
-        "[cyan]comity --help-all[/cyan] lists more commands.\n\n"
-        "Every command has [cyan]--json[/cyan], and [cyan]--help[/cyan] with examples.",
+        help="Enforce data-sharing policies in your pipelines, alone or with partners.",
+        epilog=(
+            "To get started, run [cyan]comity init clinic.example[/cyan] in your project, using your"
+            " organization's domain. See docs/quickstart.md.\n\nTo create or join a coalition instead,"
+            " start with [cyan]comity node init[/cyan].\n\nRun [cyan]comity --help-all[/cyan] to list all"
+            " commands.\n\nEvery command supports [cyan]--json[/cyan], and its [cyan]--help[/cyan] includes"
+            " examples."
+        ),
         no_args_is_help=True,
         rich_markup_mode="rich",
         add_completion=False,
@@ -84,7 +87,8 @@ def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
 def _options(
     *,
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help=("Show the Comity version.")),
     ] = False,
     help_all: Annotated[
         bool, typer.Option("--help-all", callback=_print_all, is_eager=True, help="List all commands.")

@@ -75,7 +75,7 @@ def skip_unnamed(group: typer.Typer, words: Sequence[str]) -> None:
 
 
 def _skipped() -> None:
-    raise AssertionError("only a command that the command line names can run")
+    raise AssertionError("only a command specified on the command line can run")
 
 
 _SHARED: Final = {
@@ -155,9 +155,15 @@ class Commands(TyperGroup):
         except _USAGE_ERROR as exc:
             message = visible(exc.format_message())
             print_json(
-                {"error": {"code": "option_wrong", "message": message, "hint": "--help lists the options"}}
+                {
+                    "error": {
+                        "code": "option_wrong",
+                        "message": message,
+                        "hint": ("Use --help to list the available options."),
+                    }
+                }
             )
-            sys.stderr.write(f"comity: {message}\n  --help lists the options\n")
+            sys.stderr.write(f"comity: {message}\n  Use --help to list the available options.\n")
             sys.exit(USAGE)
         except typer.Abort:
             sys.exit(NEGATIVE)
@@ -172,7 +178,7 @@ def _number_wanted(parameter: Any) -> str:
     if least is None:
         return ""
     kind = "an integer" if isinstance(least, int) else "a number"
-    return f"write {kind} from {least}" + (f" to {most}" if most is not None else " on")
+    return f"expected {kind} " + (f"of at least {least}" if most is None else f"between {least} and {most}")
 
 
 def _flags_take_no_value(command: Any) -> None:
@@ -219,9 +225,10 @@ def _with_options_and_errors(command: Callable[P, None]) -> Callable[P, None]:
             package = (exc.name or "").partition(".")[0]
             if package not in EXTRAS:
                 raise
-            needed = f"this command needs the packages of a node, and {package} is missing"
-            mended = "Install them from where Comity was installed: pip install '/path/to/comity[node]'"
-            fail(ConfigError(f"{needed}. {mended}"), as_json=as_json)
+            needed = f"This command requires the `node` extra (the {package} package is missing)"
+            mended = "Install it from the same source as Comity:"
+            install = "pip install '/path/to/comity[node]'"
+            fail(ConfigError(f"{needed}. {mended}", command=install), as_json=as_json)
         except BrokenPipeError:
             # The program that reads the output has closed it, as `head` does.
             sys.stderr.close()

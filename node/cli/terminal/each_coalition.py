@@ -34,7 +34,7 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
             command(belonging.coalition or belonging.name)
         except NotFoundError as exc:
             unanswered.append(exc)
-            out.print("This coalition has no record of it.")
+            out.print("No matching record in this coalition.")
         except ComityError as exc:
             code, message, _ = described(exc)
             if code != OUT and not (
@@ -42,7 +42,7 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
             ):
                 raise
             unanswered.insert(0, exc)
-            out.print(f"No answer: {message}.")
+            out.print(f"Could not query this coalition: {message}")
         except typer.Exit as exc:
             status = max(status, exc.exit_code)
     if len(unanswered) == len(chosen):

@@ -34,33 +34,38 @@ DEFERRED: Final = 75
 """Not decided yet: `sysexits.h` calls 75 a temporary failure."""
 INTERRUPTED: Final = 130
 MEANINGS: Final = {
-    OK: ("done", ""),
+    OK: ("success", ""),
     NEGATIVE: (
-        "refused, or the answer is no",
+        "request refused or check failed",
         (
-            "The node lacks the record; a step would not run; a bundle does not verify; a fingerprint differs; a draft"
-            " lacks a signature; `--until` was not reached; the doctor found something wrong."
+            "A record was not found, a step would not be allowed to run, a bundle failed verification, a"
+            " fingerprint does not match, a draft is missing a signature, the `--until` condition was not"
+            " met in time, or `comity node doctor` found an error."
         ),
     ),
     USAGE: (
-        "an option, a file or a setting is wrong",
-        "A file is missing or damaged; a token is wrong; a package is not installed; a disk cannot be written.",
+        "invalid option, file, or setting",
+        (
+            "A file is missing or corrupted, a token is invalid, a package is not installed, or a disk is"
+            " not writable."
+        ),
     ),
     UNREACHABLE: (
-        "the node does not answer",
+        "node unreachable",
         (
-            "The node is stopped or too slow; the token or the command with the organization's key is gone, fails or is"
-            " too slow. For `comity launch`, Dagster's webserver does not answer."
+            "The node is stopped or timed out. The hardware token or signing command that provides the"
+            " organization key is unavailable, failed, or timed out. For `comity launch`, the Dagster"
+            " webserver is not responding."
         ),
     ),
     DEFERRED: (
-        "not decided yet",
+        "decision pending",
         (
-            "`comity exec` is deferred or has no quorum; `comity pool` lacks an answer; the run of"
-            " `comity launch --wait` has not ended in time."
+            "A `comity exec` step was deferred or could not reach a quorum, `comity pool` is still missing"
+            " a site's response, or the run started by `comity launch --wait` did not finish in time."
         ),
     ),
-    INTERRUPTED: ("interrupted", "Somebody pressed Ctrl-C."),
+    INTERRUPTED: ("interrupted", "The command was interrupted with Ctrl-C."),
 }
 """Each exit status with its meaning, and with examples for the manual."""
 STATUSES: Final = "[bold]Exit status:[/bold] {}.".format(

@@ -111,5 +111,7 @@ def warnings_of(home: Home) -> list[str]:
 
     new = {name: problem for name, problem in coalition_problems(home).values() if name not in now.warned}
     now.warned.update(new)
-    effect = "answers lack its records" if now.only_reads else "nothing is done in it"
-    return [f"the coalition {name} is out, so {effect}: {problem}" for name, problem in new.items()]
+    effect = (
+        "its records are missing from the results" if now.only_reads else "this command does not apply to it"
+    )
+    return [f"Coalition {name} is unavailable, so {effect}: {problem}" for name, problem in new.items()]

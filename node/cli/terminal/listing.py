@@ -106,11 +106,11 @@ def say_left_out(page: Listed, at: ListOptions) -> None:
         }.get(page.left_out, f"{page.left_out:,} older entries are")
         sys.stdout.flush()
         (sys.stderr if at.as_json else sys.stdout).write(
-            f"{entries} left out. For the next page: --before {page.next}. To choose: --since, --asset,"
-            " --class, --outcome, --person, --member.\n"
+            f"{entries} not shown. For the next page, use --before {page.next}. To filter the list, use"
+            " --since, --asset, --class, --outcome, --person, or --member.\n"
         )
     elif not page.rows and not at.as_json and (chosen := _options_of(at)):
-        Console().print(f"The list has only entries that match {' '.join(chosen)}.")
+        Console().print(f"The list is filtered by {' '.join(chosen)}.")
 
 
 def _options_of(at: ListOptions) -> list[str]:

@@ -37,13 +37,18 @@ def argument(metavar: str, text: str) -> Any:
     return typer.Argument(metavar=metavar, help=text)
 
 
-JsonOption = Annotated[bool, flag("--json", "Print one JSON value for programs, instead of text for people.")]
+JsonOption = Annotated[bool, flag("--json", "Print the output as JSON.")]
 HomeOption = Annotated[
     Path | None,
-    option("DIR", "The node directory. Default: COMITY_HOME, or else ~/.comity.", "--home"),
+    option(
+        "DIR", "Path to the node directory. Defaults to COMITY_HOME if set, otherwise ~/.comity.", "--home"
+    ),
 ]
 NewHomeArgument = Annotated[
-    Path | None, argument("HOME", "The node directory to create. Default: COMITY_HOME, or else ~/.comity.")
+    Path | None,
+    argument(
+        "HOME", "Path of the node directory to create. Defaults to COMITY_HOME if set, otherwise ~/.comity."
+    ),
 ]
 CoalitionOption = Annotated[
     str,
@@ -52,7 +57,10 @@ CoalitionOption = Annotated[
         metavar="NAME",
         envvar="COMITY_COALITION",
         show_envvar=False,
-        help="The coalition to use, if the node has several: its name or its id. Default: COMITY_COALITION.",
+        help=(
+            "Name or ID of the coalition to use if the node belongs to more than one. Defaults to"
+            " COMITY_COALITION."
+        ),
     ),
 ]
 OrganizationKeyOption = Annotated[
@@ -62,8 +70,10 @@ OrganizationKeyOption = Annotated[
         metavar="KEY",
         envvar="COMITY_ORGANIZATION_KEY",
         show_envvar=False,
-        help="The organization's key: a file, or a pkcs11: or command: address. Default: COMITY_ORGANIZATION_KEY, or"
-        " else the key that the node directory holds or remembers.",
+        help=(
+            "The organization key, as a file path or a pkcs11: or command: URI. Defaults to"
+            " COMITY_ORGANIZATION_KEY if set, otherwise the key file or URI saved in the node directory."
+        ),
     ),
 ]
 NewOrganizationKeyOption = Annotated[
@@ -73,76 +83,87 @@ NewOrganizationKeyOption = Annotated[
         metavar="KEY",
         envvar="COMITY_ORGANIZATION_KEY",
         show_envvar=False,
-        help="The organization's key, outside the node directory. A file is made if it does not exist. A pkcs11: or"
-        " command: address is remembered (comity key show --help). Default: COMITY_ORGANIZATION_KEY.",
+        help=(
+            "Use an organization key stored outside the node directory. If you pass a file path that does"
+            " not exist, a new key is created there. If you pass a pkcs11: or command: URI, it is saved for"
+            " later commands (see `comity key show --help`). Defaults to COMITY_ORGANIZATION_KEY."
+        ),
     ),
 ]
 PassphraseOption = Annotated[
     Path | None,
     option(
         "FILE",
-        "A file with the passphrase of the encrypted key. Without it the command asks for the passphrase.",
+        "Read the passphrase for an encrypted key from this file instead of prompting for it.",
         "--passphrase-file",
     ),
 ]
 OutOption = Annotated[
     Path | None, option("FILE", "Write the signed record to this file instead of publishing it.", "--out")
 ]
-StrictOption = Annotated[bool, flag("--strict", "Sign nothing if there is a warning (status 2).")]
-ForceOption = Annotated[bool, flag("--force", "Overwrite the output file if it exists already.")]
-DaysOption = Annotated[int, number(1, 3_650, "Days for which the record is valid.", "--days")]
-NodeDaysOption = Annotated[
-    int, number(1, 3_650, "Days for which the certificate of this node is valid.", "--days")
+StrictOption = Annotated[
+    bool, flag("--strict", "Treat warnings as errors: exit with status 2 without signing anything.")
 ]
-DraftFileOption = Annotated[Path, option("FILE", "The coalition file to write.", "--out")]
+ForceOption = Annotated[bool, flag("--force", "Overwrite the output file if it already exists.")]
+DaysOption = Annotated[int, number(1, 3_650, "Number of days until the record expires.", "--days")]
+NodeDaysOption = Annotated[
+    int, number(1, 3_650, "Number of days until the node's certificate expires.", "--days")
+]
+DraftFileOption = Annotated[Path, option("FILE", "Path of the coalition file to write.", "--out")]
 ClosedOption = Annotated[
     bool | None,
     flag(
         "--closed/--open",
-        "Propose rules under which only listed columns leave, or any column without a personal name. The default is"
-        " --closed at a terminal, and --open in a script.",
+        "Generate a closed policy, which exports only allowlisted columns, or an open policy, which exports"
+        " any column whose name does not suggest PII. Defaults to --closed in an interactive terminal and"
+        " --open in scripts.",
     ),
 ]
-IntentArgument = Annotated[str, argument("INTENT", "The id of the intent, or at least its first 6 digits.")]
+IntentArgument = Annotated[str, argument("INTENT", "The intent ID, or a prefix of at least 6 characters.")]
 VersionArgument = Annotated[
     str,
     argument(
         "ASSET",
-        "An asset, or the id of a materialization record or at least its first 6 digits. Name a partner's asset with"
-        " its member, as in clinic-north.example/released.",
+        "An asset name, or the ID of a materialization record (a prefix of at least 6 characters is"
+        " enough). For a partner's asset, include the partner's domain, as in"
+        " clinic-north.example/released.",
     ),
 ]
 VersionPartitionOption = Annotated[
-    str | None, option("KEY", "The partition, if the asset has several.", "--partition")
+    str | None, option("KEY", "The partition key, if the asset has more than one partition.", "--partition")
 ]
 PersonKeyOption = Annotated[
-    Path, option("FILE", "The private key that signs: your own, or the agent's.", "--key")
+    Path, option("FILE", "Private key file to sign with (your own or the agent's).", "--key")
 ]
 PersonCredentialOption = Annotated[
     str,
     option(
-        "CREDENTIAL", "The credential to act under: its file, or its id at the local node.", "--credential"
+        "CREDENTIAL",
+        "The credential to use, as a file path or the ID of a credential stored on the local node.",
+        "--credential",
     ),
 ]
 RunCredentialOption = Annotated[
     str,
-    option(
-        "ID", "The id of the credential to act under. Default: the node's own credential.", "--credential"
-    ),
+    option("ID", "ID of the credential to use. Defaults to the node's own credential.", "--credential"),
 ]
 TicketOption = Annotated[
-    Path | None, option("FILE", "A launch ticket, as `comity ticket` writes it.", "--ticket")
+    Path | None, option("FILE", "A launch ticket file created by `comity ticket`.", "--ticket")
 ]
 DraftPoliciesOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "Judge by this policy file (TOML) instead of the policies in force. Name all policies of the draft.",
+        "Evaluate against this draft policy file (TOML) instead of the active policies. Repeat the option"
+        " for every policy in the draft.",
         "--policy",
     ),
 ]
 DraftTaxonomyOption = Annotated[
-    Path | None, option("FILE", "The taxonomy of the draft. Default: the one in force.", "--taxonomy")
+    Path | None,
+    option(
+        "FILE", "Taxonomy file to use with the draft policies. Defaults to the active taxonomy.", "--taxonomy"
+    ),
 ]
 
 
@@ -192,19 +213,27 @@ class ListOptions(CommonOptions):
     """The options of a command that lists entries. `listing.py` applies them."""
 
     since: Annotated[
-        str, option("TIME", "Only entries from this time on, in UTC: 2026-01-31, or 2026-01-31T18:00:00.")
+        str,
+        option(
+            "TIME",
+            "Only show entries at or after this time (UTC), such as 2026-01-31 or 2026-01-31T18:00:00.",
+        ),
     ] = ""
     before: Annotated[
         str,
-        option("TIME", "Only entries before this time, or before the position that the previous page names."),
+        option(
+            "TIME",
+            "Only show entries before this time, or before the pagination cursor printed with the previous"
+            " page.",
+        ),
     ] = ""
-    asset: Annotated[str, option("PATTERN", "Only entries about assets that match.")] = ""
+    asset: Annotated[str, option("PATTERN", "Only show entries for assets that match this pattern.")] = ""
     data_class: Annotated[
         str,
         option(
             "CLASS",
-            "Only entries about this data class, or credentials with this class of authority. A decision has the"
-            " classes that its assets had at that time.",
+            "Only show entries for this data class, or credentials with this authority class. Decisions are"
+            " matched on the classes that their assets had when the decision was made.",
             "--class",
         ),
     ] = ""
@@ -212,15 +241,21 @@ class ListOptions(CommonOptions):
         str,
         option(
             "WORD",
-            "Only entries with this state, as the list shows it, or this outcome: execute, restrict, defer or refuse."
-            " For a partner's undecided intent, the outcome is your organization's vote.",
+            "Only show entries with this status (as displayed in the list) or outcome (execute, restrict,"
+            " defer, or refuse). For a partner's intent that has not been decided yet, your organization's"
+            " vote is used as the outcome.",
         ),
     ] = ""
     person: Annotated[
-        str, option("NAME", "Only entries of this person or agent, such as operator/me, also as an approver.")
+        str,
+        option(
+            "NAME",
+            "Only show entries for this person or agent, such as operator/me, including entries they"
+            " approved.",
+        ),
     ] = ""
-    member: Annotated[str, option("DOMAIN", "Only entries of this member.")] = ""
-    limit: Annotated[int, number(0, 1_000, "The maximum number of entries on one page.")] = 0
+    member: Annotated[str, option("DOMAIN", "Only show entries for this member.")] = ""
+    limit: Annotated[int, number(0, 1_000, "Maximum number of entries per page.")] = 0
 
 
 def require_free(out: Path | None, *others: Path, force: bool) -> None:
@@ -229,8 +264,8 @@ def require_free(out: Path | None, *others: Path, force: bool) -> None:
         return
     if out.exists():
         raise ConfigError(
-            f"{out}: this file exists already, and nothing was written. To replace it, repeat the command with --force;"
-            " or name another file with --out"
+            f"{out} already exists, so nothing was written. Use --force to overwrite it, or --out to choose"
+            " a different file."
         )
 
 

@@ -67,10 +67,18 @@ def tell(text: str) -> None:
     sys.stderr.flush()
 
 
+def joined_messages(messages: Sequence[str]) -> str:
+    """Join messages on one line, adding a semicolon after each one that does not end with a period."""
+    separated = (message if message.endswith(".") else f"{message};" for message in messages[:-1])
+    return " ".join([*separated, *messages[-1:]])
+
+
 def warn(warnings: Sequence[str], *, strict: bool) -> None:
     """Print warnings to the error output. With `strict`, any warning raises `ConfigError` instead."""
     if warnings and strict:
-        raise ConfigError(f"nothing was signed, because of --strict: {'; '.join(warnings)}")
+        raise ConfigError(
+            f"Nothing was signed, because --strict treats warnings as errors: {joined_messages(warnings)}"
+        )
     for warning in warnings:
         sys.stderr.write(f"comity: warning: {visible(invocation.as_typed(warning))}\n")
 

@@ -9,8 +9,12 @@ from comity.node.cli.terminal.options import option
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
-Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
-Until = Annotated[str, option("TIME", "The last day or moment, which is included. Default: now.")]
+Since = Annotated[
+    str, option("TIME", "Start of the period (UTC), such as 2026-11-01 or 2026-11-01T18:00:00.")
+]
+Until = Annotated[
+    str, option("TIME", "End of the period (inclusive), as a date or timestamp. Defaults to now.")
+]
 
 
 def seconds_of(name: str, text: str) -> int:
@@ -25,7 +29,8 @@ def seconds_of(name: str, text: str) -> int:
         moment = datetime.fromisoformat(text)
     except ValueError as exc:
         raise ConfigError(
-            f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
+            f"Invalid date or time for {name}: {text!r:.80}. Use a format such as 2026-01-31 or"
+            " 2026-01-31T18:00:00."
         ) from exc
     return max(0, int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()))
 
@@ -36,5 +41,7 @@ def period_of(since: str, until: str, now: int) -> tuple[int, int]:
     begin = seconds_of("--since", since)
     end = seconds_of("--until", until) + (DAY_S if is_day else 1) if until else now + 1
     if end <= begin:
-        raise ConfigError(f"--since {since} lies after {f'--until {until}' if until else 'the present'}")
+        raise ConfigError(
+            f"--since {since} is {f'later than --until {until}' if until else 'in the future'}."
+        )
     return begin, min(end, max(begin, now) + 1)

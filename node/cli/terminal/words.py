@@ -58,7 +58,7 @@ def term(form: Term) -> str:
 def statement_text(row: CodeStatement) -> str:
     """Return what a statement says about code. The word of CI is never shown as a person's review."""
     if row["claim"] == "reviewed" and row["kind"] == "automation":
-        return f"reviewed at the forge as {named(row['revision'])}, says CI ({row['by']})"
+        return f"reviewed on the Git host as revision {named(row['revision'])}, according to CI ({row['by']})"
     return f"{'written' if row['claim'] == 'authored' else 'reviewed'} by {row['by']}"
 
 

@@ -20,20 +20,23 @@ from manual.markdown import prose, table
 _INTRODUCTION: Final = """\
 # Command reference
 
-This page has the help of every command, in the groups of `comity --help-all`. `comity observe` is the former name of
-`comity audit-mode`, and still works. You can shorten any id to its first six
-digits or more. The [common options](#common-options), the [exit statuses](#exit-status) and the
-[environment variables](#environment-variables) are at the end."""
+This page contains the help for every command, grouped as in `comity --help-all`. The
+[common options](#common-options), [exit statuses](#exit-status), and [environment variables](#environment-variables)
+are described at the end.
+
+Wherever a command accepts an ID, you can pass a prefix of at least six characters. `comity observe` is the former name
+of `comity audit-mode` and still works as an alias."""
 _OUTPUT: Final = """\
-With `--json`, a failed command prints `{"error": {"code", "message", "hint"}}` as one line. The code is stable. The
-message and the hint are for people, and also go to the error output.
+With `--json`, a command that fails prints `{"error": {"code", "message", "hint"}}` on a single line. The `code` is
+stable, so scripts can rely on it. The `message` and `hint` are human-readable and are also written to standard error.
 
 ## Output
 
-- Text from records is shown with escapes, such as `\\x1b` or `\\u202e`, for control and invisible characters.
-- A slow command shows its progress in one line of the error output, only on a terminal and never with `--json`.
-- `intent list`, `decision list`, `waiting` and `credential revocations` print the newest 200 entries. If a list leaves
-  entries out, its last line names the value of `--before` for the next page."""
+- Control characters and invisible characters in records are printed as escape sequences, such as `\\x1b` or `\\u202e`.
+- Long-running commands show a progress line on standard error. The line appears only in a terminal, and never with
+  `--json`.
+- `intent list`, `decision list`, `waiting`, and `credential revocations` print the 200 most recent entries. If there
+  are more, the last line of output shows the value to pass to `--before` to get the next page."""
 _PACKAGES: Final = ("node", "steps", "dagster_bridge")
 _VARIABLE: Final = re.compile(r'^\w+: Final = "COMITY_[A-Z_]+"', re.MULTILINE)
 _FOR_USERS: Final = "Environment variable: "
@@ -50,7 +53,7 @@ def page() -> str:
         for title, group in GROUPS.items()
         for name, line in group.items()
     ]
-    parts = [_INTRODUCTION, table(("Group", "Command", "Purpose"), lines)]
+    parts = [_INTRODUCTION, table(("Group", "Command", "Description"), lines)]
     for title, group in GROUPS.items():
         parts.append(f"## {title}")
         for name in group:
@@ -59,8 +62,8 @@ def page() -> str:
     statuses = [(str(status), *meaning) for status, meaning in MEANINGS.items()]
     parts += ["## Common options", table(_HEADER, common)]
     parts += ["## Exit status", table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
-    parts += ["## Environment variables", table(("Variable", "Meaning"), sorted(_variables()))]
-    parts.append("`comity exec` sets [further variables](../exec.md) for the command that it runs.")
+    parts += ["## Environment variables", table(("Variable", "Description"), sorted(_variables()))]
+    parts.append("`comity exec` sets [additional variables](../exec.md) for the command it runs.")
     return "\n\n".join(parts)
 
 
@@ -110,7 +113,11 @@ def _range(parameter: Any) -> str:
     least, most = parameter.min, parameter.max
     if least is None:
         return ""
-    return f"At least {_plain(least)}." if most is None else f"From {_plain(least)} to {_plain(most)}."
+    return (
+        f"Must be at least {_plain(least)}."
+        if most is None
+        else f"Must be between {_plain(least)} and {_plain(most)}."
+    )
 
 
 def _plain(value: object) -> str:
@@ -120,12 +127,12 @@ def _plain(value: object) -> str:
 def _row(parameter: Any) -> tuple[str, str]:
     sentences = [_coded(parameter.help), _range(parameter)]
     if choices := parameter.type_descriptor.choices:
-        sentences.append(f"One of {', '.join(f'`{choice}`' for choice in choices)}.")
+        sentences.append(f"Possible values: {', '.join(f'`{choice}`' for choice in choices)}.")
     if parameter.required:
         sentences.append("Required.")
     elif (default := parameter.default) and not parameter.is_flag:
         values = default if parameter.multiple else [default]
-        sentences.append(f"Default: {', '.join(f'`{_plain(value)}`' for value in values)}.")
+        sentences.append(f"Defaults to {', '.join(f'`{_plain(value)}`' for value in values)}.")
     return f"`{_usage(parameter)}`", " ".join(filter(None, sentences))
 
 
@@ -157,7 +164,9 @@ def _variables() -> Iterator[tuple[str, str]]:
                 if (text := _string(then).removeprefix(_FOR_USERS)) != _string(then):
                     yield f"`{name}`", text[0].upper() + text[1:]
     if named != described:
-        raise ValueError(f"the constants of these variables need a docstring: {sorted(named - described)}")
+        raise ValueError(
+            f"the constants for these environment variables need a docstring: {sorted(named - described)}"
+        )
 
 
 def _string(statement: ast.AnnAssign | ast.Expr) -> str:
