@@ -52,11 +52,13 @@ def renew_certificates(at: SigningOptions, days: int) -> None:
 
     def say(out: Console) -> None:
         for row in rows:
-            done = "has a new certificate" if row["renewed"] else "keeps its certificate"
+            done = (
+                "Renewed the node's certificate" if row["renewed"] else "Kept the node's current certificate"
+            )
             if row["problem"]:
-                out.print(f"{row['name']}: nothing was renewed: {row['problem']}.")
+                out.print(f"{row['name']}: Could not renew the certificate: {row['problem']}")
             else:
-                out.print(f"{row['name']}: the node {done}, which is valid until {when(row['until'])}.")
+                out.print(f"{row['name']}: {done}, valid until {when(row['until'])}.")
 
     show({"certificates": rows}, at.as_json, say)
     if any(row["problem"] for row in rows):
@@ -78,7 +80,10 @@ def _with_renewed_certificate(hand: Hand, author: Author, days: int) -> Coalitio
     held = hand.coalition()
     verified(held)
     if held.draft is not None:
-        raise ConfigError(f"{hand.home.coalition} has a draft. Name the file, to see what you would sign")
+        raise ConfigError(
+            f"{hand.home.coalition} contains a draft. Pass the file as an argument so that you can review"
+            " the draft before signing it."
+        )
     return sign_draft(held, author, read_card(hand.home.card), now(), days=days)
 
 

@@ -45,21 +45,45 @@ if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.hand import Hand
 
-app = new_app("coalition", "Found a coalition, sign it, join it, and change it.")
+app = new_app("coalition", "Create, join, change, or leave a coalition.")
 
 FileArgument = Annotated[
-    Path | None, argument("FILE", "The coalition file. Default: the one in the node directory.")
+    Path | None,
+    argument("FILE", "Path to a coalition file. Defaults to the coalition file in the node directory."),
 ]
 CardsOption = Annotated[
-    list[Path], option("FILE", "The public card of a member's node. Give one for each member.", "--card")
+    list[Path],
+    option(
+        "FILE",
+        "A member's card file (card.toml), which lists its public keys and addresses. Repeat for each"
+        " member.",
+        "--card",
+    ),
 ]
 PolicyFiles = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "A policy file (TOML): the classification, and the name of the Cedar file. Give at least one. May be "
-        "repeated.",
+        "A policy file (TOML) that classifies assets and references a Cedar rules file. At least one is"
+        " required. Can be repeated.",
         "--policy",
+    ),
+]
+TaxonomyOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "The taxonomy file (TOML) that defines the authority classes. Defaults to the taxonomy from"
+        " `comity policy template`.",
+    ),
+]
+QuorumOption = Annotated[
+    int,
+    number(
+        0,
+        13,
+        "Number of votes required for a decision. Use this to require more than the minimum for the"
+        " coalition's size (for example, the minimum is 3 votes for 4 members and 5 votes for 7).",
     ),
 ]
 
@@ -74,33 +98,29 @@ PolicyFiles = Annotated[
 )
 def new(
     at: SigningOptions,
-    name: Annotated[str, option("NAME", "A name for people. It does not identify the coalition.")],
+    name: Annotated[
+        str, option("NAME", "A display name for the coalition. The name is not a unique identifier.")
+    ],
     card: CardsOption,
-    taxonomy: Annotated[
-        Path | None,
-        option(
-            "FILE", "The taxonomy file (TOML), with the classes of authority. Default: that of the template."
-        ),
-    ] = None,
+    taxonomy: TaxonomyOption = None,
     policy: PolicyFiles = None,
     publisher: Annotated[
         list[str] | None,
-        option("DOMAIN", "A member whose reference values for code and machines count. May be repeated."),
-    ] = None,
-    quorum: Annotated[
-        int,
-        number(
-            0, 13, "Votes that a decision needs, if you want more than the size requires: 3 of 4, 5 of 7."
+        option(
+            "DOMAIN",
+            "A member that is trusted to publish reference values for code and machines. Can be repeated.",
         ),
-    ] = 0,
+    ] = None,
+    quorum: QuorumOption = 0,
     out: DraftFileOption = Path("coalition.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a coalition from the cards of its members, and sign the draft with this organization's key.
+    """Draft a new coalition from its members' card files, and sign it with your organization key.
 
-    Send the file to every member. Each member looks at it with `comity coalition show`, signs it with `comity
-    coalition sign` and passes it on. The members can also sign copies at the same time; `comity coalition merge`
-    combines them. When all have signed, everyone joins with the file.
+    Send the resulting file to every member. Each member reviews it with `comity coalition show`, signs it
+    with `comity coalition sign`, and passes it to the next member. Alternatively, members can sign separate
+    copies in parallel, which you combine with `comity coalition merge`. Once all members have signed, each of
+    them joins using the fully signed file.
     """
     from comity.node.cli.membership.draft_consequences import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
@@ -151,39 +171,42 @@ def sign(
         Path | None,
         argument(
             "FILE",
-            "The coalition file, which is changed in place; or the id of an open proposal; or the domain of the"
-            " newcomer that a proposal admits. Without it, certificates are renewed.",
+            "A coalition file to sign in place, the ID of an open proposal, or the domain of an invitee"
+            " that a proposal would admit. If omitted, the node's certificates are renewed.",
         ),
     ] = None,
     days: NodeDaysOption = 365,
     out: Annotated[
-        Path | None, option("FILE", "Write the signed file here, and leave the given one as it is.", "--out")
+        Path | None,
+        option("FILE", "Write the signed file to this path instead of modifying the original.", "--out"),
     ] = None,
-    yes: Annotated[bool, flag("--yes", "Sign without asking.")] = False,
+    yes: Annotated[bool, flag("--yes", "Sign without prompting for confirmation.")] = False,
     expect_key: ExpectKeyOption = "",
     force: ForceOption = False,
     undo: Annotated[
         bool,
-        flag("--undo", "Withdraw a signature that never left this machine, and delete the signed FILE."),
+        flag("--undo", "Withdraw a signature that has never left this machine, and delete the signed FILE."),
     ] = False,
 ) -> None:
-    """Sign the configuration version (epoch) in a coalition file, and certify this node in it.
+    """Sign the configuration version (epoch) in a coalition file, and add a certificate for this node.
 
-    The command signs with the organization's key, and first shows what you sign. If you are not a member yet, that is
-    all rules; otherwise it is what the draft changes in them. `comity coalition show --full` has the text of all
-    rules. On a terminal the command asks before it signs. Signing twice has no further effect.
+    Before signing with the organization key, the command shows what you are agreeing to: all of the rules if
+    you are not yet a member, or otherwise the changes that the draft makes. To read the full text of the
+    rules, run `comity coalition show --full`. In an interactive terminal, you are prompted for confirmation.
+    Signing the same draft again has no effect.
 
-    Without a file, the command renews the node's certificate in each coalition in which it ends within 30 days.
+    If you omit FILE, the command renews the node's certificate in every coalition where it expires within 30
+    days.
 
-    With --undo, FILE can also be the id of the draft, if you have deleted the signed file.
+    With --undo, you can pass the draft's ID as FILE if you have already deleted the signed file.
     """
     from comity.node.cli.membership.certificate_renewal import renew_certificates
     from comity.node.cli.membership.coalition_sign import sign_named, undo_signature
 
     if file is None and expect_key:
-        raise ConfigError("--expect-key needs the domain of a newcomer")
+        raise ConfigError("--expect-key requires the invitee's domain as the argument.")
     if file is None and (undo or out is not None):
-        raise ConfigError("--undo and --out need a coalition file: name it")
+        raise ConfigError("--undo and --out require a coalition file. Specify the file as the argument.")
     if file is None:
         renew_certificates(at, days)
     elif undo:
@@ -204,12 +227,12 @@ def sign(
 def show_file(
     at: CommonOptions,
     file: FileArgument = None,
-    full: Annotated[bool, flag("--full", "Print the text of the rules, too.")] = False,
+    full: Annotated[bool, flag("--full", "Include the full text of the rules.")] = False,
 ) -> None:
-    """Show a coalition file: its members, its rules and its signatures.
+    """Show the members, rules, and signatures in a coalition file.
 
-    Every record in the file is verified first. If a configuration version (epoch) is being signed, its rules are
-    shown, with what they change. Otherwise the rules in force are shown.
+    Every record in the file is verified first. If the file contains a draft configuration version (epoch),
+    the command shows the draft's rules and what they change. Otherwise, it shows the active rules.
     """
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.epoch_view import changes_of, governance_of, standing_of
@@ -254,10 +277,11 @@ def join(
     at: SigningOptions,
     file: Annotated[
         Path,
-        argument("CODE|FILE", "The code of an invitation, or the coalition file, signed by all members."),
+        argument("CODE|FILE", "An invitation code, or a coalition file signed by all members."),
     ],
     rest: Annotated[
-        list[str] | None, argument("PARTS", "The rest of a code, if a mail program has put spaces into it.")
+        list[str] | None,
+        argument("PARTS", "The rest of the invitation code, if an email client has split it with spaces."),
     ] = None,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
@@ -265,20 +289,22 @@ def join(
         str | None,
         option(
             "HEX",
-            "The fingerprint that the other members tell you, to compare: all 64 digits, or at least the first "
-            "32. With a code of `invite --member`: the 32 digits of `comity coalition fingerprint`, for scripts.",
+            "The expected fingerprint, as provided by the other members. Pass at least the first 32 of its"
+            " 64 hex digits. When a script joins with a code from `invite --member`, pass the 32 digits"
+            " printed by `comity coalition fingerprint`.",
         ),
     ] = None,
 ) -> None:
-    """Join a coalition, with the code of an invitation or with its file.
+    """Join a coalition using an invitation code or a coalition file.
 
-    With a code, the command shows the inviter's key, the members and the rules, and asks before it signs. Then it waits
-    until the members have signed. You can interrupt it, and repeat it later. The node does not have to run.
+    With a code, the command shows the inviter's key, the members, and the rules, and prompts you before
+    signing. It then waits for the members to sign. You can interrupt it and run it again later. Your node
+    does not need to be running.
 
-    With a file, the command checks it, and writes coalition.toml, roots.toml and roots/ into this node directory.
-    If the node belongs to the coalition already, the command takes a newer configuration version (epoch) from the
-    file. A running node uses it at once. If the node belongs to other coalitions, this one is added, in a folder of
-    its own.
+    With a file, the command verifies the file and writes coalition.toml, roots.toml, and roots/ to the node
+    directory. If the node is already a member, it is updated to the newer configuration version (epoch) in
+    the file, and a running node applies the update immediately. If the node belongs to other coalitions, the
+    new coalition is added in its own subdirectory.
     """
     from comity.node.coalition.invitation_code import looks_like_code
 
@@ -289,7 +315,8 @@ def join(
         join_by_code(at, code, expect_key, fingerprint, automation)
     elif rest or expect_key or automation:
         raise ConfigError(
-            "this is not the code of an invitation. Name one file, without --expect-key and --automation"
+            "The argument is not an invitation code. To join with a coalition file, specify a single file"
+            " and omit --expect-key and --automation."
         )
     else:
         _join_file(at, file, fingerprint)
@@ -319,29 +346,35 @@ def _join_file(at: CommonOptions, file: Path, fingerprint: str | None) -> None:
         if joined.changed:
             say_slow_draft(console, joined.file.epochs[-1])
             console.print(
-                f"Wrote {hand.home.coalition} and {hand.home.roots}. The roots of earlier configuration versions are"
-                " in the folder roots/ beside them."
+                f"Wrote {hand.home.coalition} and {hand.home.roots}. Roots files for earlier epochs are in"
+                " the roots/ directory next to them."
             )
         else:
-            console.print(f"Nothing changed: {hand.home.path} belongs to epoch {value['epoch']} already.")
+            console.print(
+                f"Nothing changed. The node in {hand.home.path} is already on epoch {value['epoch']}."
+            )
             if left is None:
                 console.print(
-                    f"{file} has no later configuration version. If you have changed rules since, draft them first:"
+                    f"{file} does not contain a newer epoch. If you have edited the rules, create a draft"
+                    " with your changes first:"
                 )
                 console.print(f"  comity policy publish POLICY --out {word(file)} --force")
         if joined.told:
-            console.print(f"The running node is in epoch {value['epoch']}.")
+            console.print(f"The running node is now on epoch {value['epoch']}.")
         elif joined.problem:
-            console.print(f"The running node did not take it: {joined.problem}. Restart the node.")
-        else:
-            console.print(f"Next: comity node start --home {hand.home.word}")
             console.print(
-                f"Then, in another terminal: comity node status --home {hand.home.word} --until all"
+                f"Restart the node, because it could not apply the change while running: {joined.problem}"
+            )
+        else:
+            console.print("Next, start the node:", f"  comity node start --home {hand.home.word}")
+            console.print(
+                "Then, in another terminal, wait for it to connect to all members:",
+                f"  comity node status --home {hand.home.word} --until all",
             )
         if joined.is_further:
             _say_further_coalition(console, hand, joined.file)
         if left is not None:
-            console.print(f"Only epoch {value['epoch']} was joined: {left}.")
+            console.print(f"Joined only up to epoch {value['epoch']}: {left}.")
             console.print(left.todo)
 
     show(value, at.as_json, say)
@@ -357,8 +390,10 @@ def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> Non
     taxonomy = taxonomy_of(file, file.epochs[-1])
     classes = " or ".join(entry.name for entry in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
     out.print(
-        f"This node has {len(joined)} coalitions now. Commands take this one with --coalition {name}.",
-        f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:",
+        f"This node now belongs to {len(joined)} coalitions. To select this one in other commands, pass"
+        f" --coalition {name}.",
+        "A run needs a credential in every coalition that votes on it. Choose an authority class, such as"
+        f" {classes}, and issue one:",
         f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/dagster"
         " --class CLASS",
     )
@@ -372,18 +407,21 @@ def _say_further_coalition(out: Console, hand: Hand, file: CoalitionFile) -> Non
 )
 def merge(
     files: Annotated[
-        list[Path], argument("FILE", "Copies of one coalition file. The first is changed in place.")
+        list[Path],
+        argument("FILE", "Signed copies of the same coalition file. The first file is updated in place."),
     ],
     out: Annotated[
-        Path | None, option("FILE", "Write the merged file here, and leave the first copy as it is.", "--out")
+        Path | None,
+        option("FILE", "Write the merged file to this path instead of modifying the first file.", "--out"),
     ] = None,
     force: ForceOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Merge copies of one coalition file that members signed at the same time.
+    """Merge copies of a coalition file that members signed in parallel.
 
-    Send the same draft to all members. Each member signs its copy with `comity coalition sign` and sends it back. The
-    merged file has the signatures and certificates of all copies. This command signs nothing and needs no key.
+    Send the same draft to all members. Each member signs their copy with `comity coalition sign` and sends it
+    back. The merged file contains the signatures and certificates from all copies. This command does not sign
+    anything, so it does not need a key.
     """
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
     from comity.node.coalition.epoch_view import standing_of
@@ -391,7 +429,8 @@ def merge(
 
     if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
         raise ConfigError(
-            "there is only one file, so there is nothing to merge: name the copies that the others signed, too"
+            "At least two different files are required to merge. Also specify the copies that the other"
+            " members signed."
         )
     require_free(out, *files, force=force)
     copies = [Copy(str(path), read_coalition(path)) for path in files]
@@ -406,7 +445,9 @@ def merge(
     def say(console: Console) -> None:
         say_standing(console, value)
         console.print(
-            f"Wrote {target}." if written else f"Nothing changed: the other files add nothing to {files[0]}."
+            f"Wrote {target}."
+            if written
+            else f"Nothing changed. {files[0]} already contains everything in the other files."
         )
 
     show(value, as_json, say)
@@ -423,7 +464,7 @@ def roots(
         typer.Option(
             min=0,
             metavar="N",
-            help="The number of the configuration version (epoch) to pin. Default: the newest.",
+            help="Number of the configuration version (epoch) to export roots for. Defaults to the latest.",
         ),
     ] = None,
     out: Annotated[
@@ -431,10 +472,11 @@ def roots(
     ] = None,
     force: ForceOption = False,
 ) -> None:
-    """Print the roots of a coalition, with which anybody can verify its decisions, and their fingerprint.
+    """Print a coalition's roots and their fingerprint.
 
-    A bundle verifies only with roots of a configuration version (epoch) that it contains. For an older bundle, print
-    the roots of an earlier version with --epoch.
+    The roots are a public file that lets anyone verify the coalition's decisions. A bundle can only be
+    verified with the roots of a configuration version (epoch) that the bundle contains. For an older bundle,
+    use --epoch to print the roots of an earlier version.
     """
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition
@@ -461,14 +503,15 @@ def roots(
         show_lines(value, at.as_json, *text.splitlines())
     else:
         write_file(out, text.encode(), mode=PUBLIC, replace=force)
-        show_lines(value, at.as_json, f"Wrote {out}, fingerprint {value['fingerprint']}")
+        show_lines(value, at.as_json, f"Wrote {out} (fingerprint {value['fingerprint']})")
 
 
 @command(app, "list", "comity coalition list", "comity coalition list --json")
 def list_coalitions(at: CommonOptions) -> None:
-    """List the coalitions of this node, with their members. The node does not have to run.
+    """List the coalitions that this node belongs to, and their members.
 
-    Other commands take a name or an id of this list with --coalition.
+    The node does not need to be running. To select a coalition in other commands, pass its name or ID to
+    --coalition.
     """
     from comity.node.coalition.memberships import home_coalitions, memberships
 
@@ -496,7 +539,7 @@ def list_coalitions(at: CommonOptions) -> None:
     show_rows(
         rows,
         at.as_json,
-        ("NAME", "ID", "PART", "EPOCH", "MEMBERS"),
+        ("NAME", "ID", "STATUS", "EPOCH", "MEMBERS"),
         lambda row: (
             row["name"],
             short(row["coalition"]),
@@ -504,5 +547,5 @@ def list_coalitions(at: CommonOptions) -> None:
             row["epoch"] if row["members"] else "unknown",
             ", ".join(row["members"]),
         ),
-        "This node belongs to no coalition yet: comity coalition join FILE",
+        "This node does not belong to a coalition yet. To join one, run: comity coalition join FILE",
     )

@@ -77,6 +77,17 @@ def _draft(
     return value
 
 
+AddedKeysOption = Annotated[
+    list[str] | None,
+    option(
+        "KEY",
+        "A key to add, as a public key file or a pkcs11: or command: URI. URIs are saved for later"
+        " commands. If you are also removing the key that you sign with, pass the new key's private key"
+        " file or URI. Can be repeated.",
+    ),
+]
+
+
 @command(
     app,
     "admit",
@@ -86,17 +97,18 @@ def _draft(
 )
 def admit(
     at: SigningOptions,
-    card: Annotated[list[Path], argument("CARD", "The public card of a new member. May be repeated.")],
+    card: Annotated[list[Path], argument("CARD", "The card file (card.toml) of each new member.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a configuration version (epoch) with more members.
+    """Draft a configuration version (epoch) that adds members to the coalition.
 
-    The newcomer signs the draft first. Then propose it, and the other members sign the proposal: all of them, or a
-    quorum in a coalition with ballots. Running nodes take the change without a restart. The newcomer then joins with
-    a member's coalition.toml.
+    Have the new member sign the draft first, and then propose it to the existing members. All of them must
+    sign, or only a quorum if the coalition uses ballots. Running nodes apply the change without a restart.
+    The new member then joins using any member's coalition.toml.
 
-    A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
+    A new member can access all of the coalition's records, including those from before it joined. Do not
+    admit partners to your organization's single-member coalition.
     """
     from comity.node.cli.membership.draft_consequences import ALL_RECORDS
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
@@ -115,7 +127,8 @@ def admit(
     def say(console: Console) -> None:
         say_drafted(console, hand, value)
         console.print(
-            "The newcomer signs before you propose, and counts for the quorum at once (docs/join.md)."
+            "The new member must sign the draft before you propose it, and counts toward the quorum as soon"
+            " as it is admitted. See docs/join.md."
         )
 
     show(value, at.as_json, say)
@@ -134,28 +147,33 @@ def upgrade(
         bool,
         flag(
             "--ballots",
-            "From then on, a quorum changes the coalition, instead of all members. It needs four members.",
+            "Enable ballots, so that future changes need only a quorum of members instead of all of them."
+            " Requires at least four members.",
         ),
     ] = False,
     publisher: Annotated[
         list[str] | None,
         option(
-            "MEMBER", "From then on, this member publishes reference values, and no other. May be repeated."
+            "MEMBER",
+            "Trust this member to publish reference values. Replaces the current list of publishers. Can be"
+            " repeated.",
         ),
     ] = None,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a configuration version (epoch) that uses the newest judgement rules of this version of Comity.
+    """Draft a configuration version (epoch) that upgrades the coalition to the latest policy engine.
 
-    First install this version of Comity on all nodes: an older node cannot vote under the new configuration
-    version. Until then all nodes judge by the old rules, and no vote is lost. The draft says what the new rules change.
+    Install this version of Comity on all nodes first, because older nodes cannot vote under the new
+    configuration version. Until it takes effect, all nodes keep using the old engine, so no votes are lost.
+    The draft describes what the new engine changes.
 
-    With --ballots, this is the last configuration version that needs all signatures. After it, a quorum of the
-    members signs a change, and their nodes choose it within seconds. So one silent or unwilling member does not stop
-    the coalition.
+    With --ballots, this is the last configuration version that all members must sign. Later changes need only
+    a quorum of signatures, and the nodes adopt them within seconds. This prevents a single unresponsive or
+    uncooperative member from blocking the coalition.
 
-    With --publisher, a step has tier 0 until a publisher recognises its code and packages. Tiers 2 and 3 need one.
+    With --publisher, a step is rated tier 0 until a publisher's reference values cover its code and packages.
+    Tiers 2 and 3 require a publisher.
     """
     from comity.attestation.bundles.engine_ids import engine_id
     from comity.node.coalition.founding import epoch_of
@@ -188,29 +206,22 @@ def upgrade(
 )
 def rekey(
     at: SigningOptions,
-    add: Annotated[
-        list[str] | None,
-        option(
-            "KEY",
-            "The public file of a key to add, or a pkcs11: or command: address, which is remembered. If you drop the"
-            " key that signs, give the private file or the address of a new key. May be repeated.",
-        ),
-    ] = None,
+    add: AddedKeysOption = None,
     drop: Annotated[
         list[str] | None,
-        option("KEY", "The public file or the address of a key to drop. May be repeated."),
+        option("KEY", "A key to remove, as a public key file or URI. Can be repeated."),
     ] = None,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a configuration version (epoch) with other keys for this organization: a spare key, or a new one.
+    """Draft a configuration version (epoch) that adds or removes your organization's keys.
 
-    In a coalition with ballots, the draft also names this node for them. After a node was restored from a backup, run
-    the command without --add and --drop.
+    All members must sign the draft, or only a quorum if the coalition uses ballots. Any of an organization's
+    keys can sign on its behalf, so a spare key stored elsewhere protects you if one key is lost. Records
+    signed with a removed key become invalid until you re-sign them with `comity key renew`.
 
-    All members sign the draft, or a quorum if there are ballots. Any key of an organization can sign for it, so the
-    loss of one key does no harm if you keep a spare key elsewhere. Records that a dropped key signed no longer count;
-    `comity key renew` signs them again.
+    If the coalition uses ballots, the draft also registers this node to vote in them. After restoring a node
+    from a backup, run the command without --add or --drop to register the restored node.
     """
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
@@ -242,15 +253,20 @@ def rekey(
         say_drafted(out_, hand, value)
         if dropped:
             out_.print(
-                "When the change is in force, sign the records of the old key again, and restart the node:"
+                "Once the change takes effect, re-sign the records signed with the old key, and then"
+                " restart the node:"
             )
             named = "" if devices else " --organization-key FILE"
             out_.print(f"  comity key renew --home {hand.home.word}{named}")
             out_.print(
-                "If nobody else had the old key, add --again all. Otherwise the command lists the records."
+                "If no one else had access to the old key, add --again all. Otherwise, the command lists"
+                " the records for you to review."
             )
             if hand.home.has_several:
-                out_.print("The node's other coalitions keep the old key until you replace it there, too.")
+                out_.print(
+                    "The node's other coalitions will keep using the old key until you replace it in each"
+                    " of them."
+                )
 
     show(value, at.as_json, say)
 
@@ -263,14 +279,15 @@ def rekey(
 )
 def dismiss(
     at: SigningOptions,
-    member: Annotated[str, argument("MEMBER", "The member that leaves, by its domain.")],
+    member: Annotated[str, argument("MEMBER", "Domain of the member to remove.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a configuration version (epoch) without one of the members.
+    """Draft a configuration version (epoch) that removes a member from the coalition.
 
-    In a coalition with ballots, the others can decide this alone: the member's silence counts as a no. Without ballots
-    the member has to sign, too. If it does not, found a successor coalition: `comity coalition succeed`.
+    If the coalition uses ballots, the other members can approve the change without the affected member. If
+    that member does not respond, it is counted as voting no. Without ballots, the affected member must also
+    sign. If it refuses, create a successor coalition with `comity coalition succeed`.
     """
     _draft_without(at, member, out, force=force)
 
@@ -290,14 +307,16 @@ def leave(
         bool,
         flag(
             "--at-once",
-            "Stop taking part now, without a new configuration version. The node needs another coalition.",
+            "Stop participating immediately, without a new configuration version. The node must belong to"
+            " at least one other coalition.",
         ),
     ] = False,
 ) -> None:
-    """Leave a coalition: draft a configuration version (epoch) without this organization.
+    """Leave a coalition by drafting a configuration version (epoch) that removes your organization.
 
-    The others sign it like any change. Until it is in force, your node goes on as before. With --at-once it stops
-    voting there, and the others count it as silent until they dismiss it. Your node keeps the records either way.
+    The other members sign the draft like any other change, and your node keeps participating until it takes
+    effect. With --at-once, your node stops voting in the coalition immediately, and the other members treat
+    it as unresponsive until they dismiss you. In both cases, your node retains its records.
     """
     if at_once:
         _leave_at_once(at)
@@ -314,16 +333,19 @@ def _leave_at_once(at: CommonOptions) -> None:
     file = hand.coalition()
     if not any(held.home != hand.home and held.belonging.part == "member" for held in memberships(hand.home)):
         raise ConfigError(
-            f"{file.name} is the only coalition of this node: to take no part in it, stop the node"
+            f"Cannot leave {file.name} with --at-once, because it is this node's only coalition. To stop"
+            " participating, stop the node."
         )
     write_file(hand.home.left, b"")
 
     show_lines(
         {"name": file.name, "coalition": hand.coalition_id().hex(), "left": True},
         at.as_json,
-        f"This node has left {file.name}. Its node keeps the records, and takes part in no decision there.",
-        "Steps that read data of its other members are refused, because these cannot be asked any more.",
-        f"To come back: comity coalition join {word(hand.home.coalition)}",
+        f"This node has left {file.name}. It retains its records but no longer votes in that coalition.",
+        "Steps that read data owned by the coalition's other members will be refused, because the node can"
+        " no longer request their consent.",
+        "To rejoin, run:",
+        f"  comity coalition join {word(hand.home.coalition)}",
     )
 
 
@@ -340,8 +362,8 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
         say_drafted(out_, hand, value)
         if not by_ballot and member != hand.config().member:
             out_.print(
-                f"This coalition has no ballots, so {member} has to sign its own dismissal. If it does not,",
-                "the others can go on in a successor coalition:",
+                f"This coalition does not use ballots, so {member} must sign its own dismissal.",
+                "If it won't sign, the remaining members can continue in a successor coalition:",
                 f"  comity coalition succeed {word(hand.home.coalition)} --card CARD --card CARD --home NEW-HOME",
             )
 
@@ -356,20 +378,24 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
 )
 def succeed(
     at: SigningOptions,
-    old: Annotated[Path, argument("FILE", "The coalition file of the old coalition.")],
+    old: Annotated[Path, argument("FILE", "The old coalition's coalition file.")],
     card: Annotated[
         list[Path],
-        option("FILE", "The public card of a member. Give one for each member.", "--card"),
+        option(
+            "FILE", "A member's card file (card.toml). Repeat for each member of the new coalition.", "--card"
+        ),
     ],
     out: DraftFileOption = Path("coalition.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Found the successor of a coalition that cannot change itself any more, because too many members are gone.
+    """Create a successor to a coalition that has lost too many members to approve changes.
 
-    It has the same name, taxonomy and policies, and its first configuration version (epoch) names the last one of the
-    old coalition. Each member signs and joins it as any new coalition, and its versions cross into it. A member that
-    starts with a new node directory keeps the old one, whose bundles verify with the old roots. It records its present
-    data again with `comity adopt`.
+    The successor has the same name, taxonomy, and policies, and its first configuration version (epoch)
+    references the old coalition's last one. Members sign and join it like any new coalition, and their asset
+    versions are transferred to it.
+
+    If you start over with a new node directory, keep the old directory, whose bundles can still be verified
+    with the old roots. Then run `comity adopt` to record your current data again.
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
@@ -386,7 +412,10 @@ def succeed(
         standing_of(before)
         classes = taxonomy_of(before, before.epochs[-1]) if before.epochs else None
     if classes is None:
-        raise ConfigError(f"{old}: this coalition was never founded, or the file lacks its taxonomy")
+        raise ConfigError(
+            f"{old}: Cannot create a successor, because this coalition was never established or the file is"
+            " missing its taxonomy."
+        )
     newest = before.epochs[-1]
     policies = [NamedPolicy(name, body) for name, body in policies_of(before, newest).items()]
     author = hand.organization(at.organization_key, None)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
@@ -25,74 +25,98 @@ from comity.protocol.errors import ConfigError
 
 app = new_app()
 
+_NAME_REQUIRED: Final = (
+    "--table, --asset, --purpose, --policy, --taxonomy, and --automation apply only when creating a"
+    " coalition. Add --name to create one."
+)
+_POLICY_REQUIRED: Final = (
+    "A new coalition needs a policy. Either generate one with --asset or --table (for example,"
+    " --asset partner_export --purpose research), or provide your own with --policy FILE. --policy"
+    " cannot be combined with --asset, --table, or --purpose."
+)
+
 ExpectKeyOption = Annotated[
     str,
     option(
         "HEX",
-        "For scripts, in place of the question: the digits of `organization_key` in the other side's card.toml, at"
-        " least the first 32.",
+        "Verify the other organization's key without prompting, for use in scripts. Pass at least the first"
+        " 32 hex digits of `organization_key` from its card.toml.",
     ),
 ]
 AutomationOption = Annotated[
     str,
     option(
         "CLASS",
-        "After joining, issue the credential for automation with this class of authority, without asking.",
+        "After joining, issue a credential for your pipelines with this authority class, without prompting.",
     ),
 ]
 MembersOption = Annotated[
     list[str] | None,
-    option("DOMAIN", "With --name: a newcomer that gets a code of its own. May be repeated, for up to 12."),
+    option(
+        "DOMAIN",
+        "With --name, an organization to invite. Each invitee receives its own code. Can be repeated up to"
+        " 12 times.",
+    ),
 ]
 AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "With --name: an asset that the coalition decides on, as an export. May be repeated.",
+        "With --name, an asset for the coalition to govern as an export. Can be repeated.",
     ),
 ]
 KeepOption = Annotated[
     list[str] | None,
-    option("COLUMN", "With --asset: a column that may leave. May be repeated. It closes the export."),
+    option("COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."),
 ]
 PurposeOption = Annotated[
-    str, option("NAME", "With --asset or --table: the purpose of the steps. Default: research.")
+    str, option("NAME", "With --asset or --table, the purpose that steps run under. Defaults to research.")
 ]
 PoliciesOption = Annotated[
-    list[Path] | None, option("FILE", "With --name: a policy file, in place of --asset. May be repeated.")
+    list[Path] | None,
+    option(
+        "FILE", "With --name, a policy file to use instead of generating one from --asset. Can be repeated."
+    ),
 ]
 TaxonomyOption = Annotated[
     Path | None,
-    option("FILE", "With --name: the taxonomy file. Default: that of `comity policy template`."),
+    option(
+        "FILE",
+        "With --name, the taxonomy file to use. Defaults to the taxonomy from `comity policy template`.",
+    ),
 ]
 TablesOption = Annotated[
     list[str] | None,
     option(
         "FILE",
-        "With --name: a CSV or Parquet sample of a table for pooled queries, from which Comity proposes the terms."
-        " NAME=FILE names the table. May be repeated.",
+        "With --name, a CSV or Parquet sample from which Comity generates a table definition for pooled"
+        " queries. Use NAME=FILE to set the table name. Can be repeated.",
     ),
 ]
 PersonsOption = Annotated[
     list[str] | None,
     option(
         "COLUMN",
-        "With --table: the column that identifies a person, or `none` if each row is another person. Give it once,"
-        " or once for each table.",
+        "With --table, the column that identifies a person, or `none` if every row represents a different"
+        " person. Pass it once for all tables, or once per table.",
     ),
 ]
 ApprovalOption = Annotated[
-    str, option("CLASS", "With --table: the class of authority that approves each answer at its site.")
+    str,
+    option("CLASS", "With --table, the authority class that must approve each site's response to a query."),
 ]
 EncodingOption = Annotated[
-    str, option("NAME", "With --table: the encoding of CSV samples that are not UTF-8. Default: cp1252.")
+    str, option("NAME", "With --table, the encoding of CSV samples that are not UTF-8. Defaults to cp1252.")
 ]
 FingerprintOption = Annotated[
     str | None,
     option(
-        "HEX", "With --member, for scripts, in place of the question: see `comity coalition fingerprint`."
+        "HEX",
+        "With --member, verify the founding members' keys against this fingerprint without prompting, for"
+        " use in scripts. See `comity coalition fingerprint`.",
     ),
 ]
+MinutesOption = Annotated[int, number(1, 10_080, "Number of minutes until the invitation code expires.")]
 
 
 @command(
@@ -106,12 +130,12 @@ FingerprintOption = Annotated[
 )
 def invite(
     at: SigningOptions,
-    name: Annotated[str, option("NAME", "Found a new coalition with this name.")] = "",
+    name: Annotated[str, option("NAME", "Create a new coalition with this name.")] = "",
     asset: AssetsOption = None,
     purpose: PurposeOption = "",
     policy: PoliciesOption = None,
     taxonomy: TaxonomyOption = None,
-    minutes: Annotated[int, number(1, 10_080, "Minutes until the code expires.")] = 1_440,
+    minutes: MinutesOption = 1_440,
     expect_key: ExpectKeyOption = "",
     automation: AutomationOption = "",
     member: MembersOption = None,
@@ -123,21 +147,24 @@ def invite(
     closed: ClosedOption = None,
     keep: KeepOption = None,
 ) -> None:
-    """Invite an organization: print a code for `comity coalition join`, and wait for the newcomer.
+    """Invite an organization: print a code for `comity coalition join` and wait for it to be used.
 
-    With --name, the two of you found a coalition. Otherwise the newcomer enters a coalition that you have with
-    partners, and the other members sign with `comity coalition sign DOMAIN`. The node has to run.
+    With --name, you and the invitee create a new coalition. Otherwise, the invitee joins a coalition that you
+    already share with partners, and the other members approve with `comity coalition sign DOMAIN`. Your node
+    must be running.
 
-    The code is a secret, and works once. Compare the organization keys with the newcomer over another channel, such as
-    a phone call. Only then does the newcomer get the members and the rules. Ctrl-C withdraws the invitation.
+    The code is a single-use secret. Compare organization keys with the invitee over a separate channel, such
+    as a phone call. The invitee receives the member list and rules only after you confirm the keys. Press
+    Ctrl-C to cancel the invitation.
 
-    With --name and --member, up to 13 organizations found a coalition. When all have used their codes, everybody
-    compares one fingerprint of all keys. If one of them declines or does not come, nothing is founded.
+    Use --name with --member to create a coalition of up to 13 organizations. Once all invitees have used
+    their codes, everyone compares a single fingerprint that covers all keys. If any invitee declines or does
+    not respond, the coalition is not created.
 
-    If a founder has Comity 0.4, the rules for --asset are open, and --closed fails.
+    If a founding member runs Comity 0.4, --asset generates an open policy, and --closed fails.
 
-    With --json, the command prints one line for each stage: invited, arrived, and then joined or proposed.
-    With --member, the stages are invited, arrived, gathered, signed and joined.
+    With --json, the command prints one line per stage: invited, arrived, and then either joined or proposed.
+    With --member, the stages are invited, arrived, gathered, signed, and joined.
     """
     from comity.node.cli.membership.invitation_rules import Founding
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
@@ -145,16 +172,11 @@ def invite(
     from comity.node.cli.membership.sample_tables import proposed_tables
 
     if fingerprint is not None and not member:
-        raise ConfigError("--fingerprint is for named founders: add --member, or give --expect-key instead")
+        raise ConfigError("--fingerprint requires --member. Add --member, or use --expect-key instead.")
     if not name and (asset or table or purpose or policy or taxonomy or automation):
-        raise ConfigError(
-            "--table, --asset, --purpose, --policy, --taxonomy and --automation are for a new coalition: add --name"
-        )
+        raise ConfigError(_NAME_REQUIRED)
     if name and (bool(asset or table) == bool(policy) or (policy and purpose)):
-        raise ConfigError(
-            "a new coalition needs rules. Either name the assets that it decides on, as in --asset partner_export"
-            " --purpose research, or --table SAMPLE, or give --policy FILE"
-        )
+        raise ConfigError(_POLICY_REQUIRED)
     closed = _closed_choice(asset, keep, closed=closed)
     tables, guesses = proposed_tables(table or [], person or [], approval, encoding)
     founding = None
@@ -168,7 +190,8 @@ def invite(
         run_invitation(at, founding, minutes, expect_key, automation)
     elif founding is None:
         raise ConfigError(
-            "--member is for a new coalition: add --name. To admit one newcomer, leave out --member"
+            "--member applies only when creating a coalition. Add --name to create one, or omit --member to"
+            " invite one organization to an existing coalition."
         )
     else:
         expected = expected_fingerprint(at, fingerprint, expect_key)
@@ -178,13 +201,15 @@ def invite(
 @command(app, "fingerprint", "comity coalition fingerprint institute.toml clinic.toml registry.toml")
 def fingerprint_of_cards(
     cards: Annotated[
-        list[Path], argument("CARD", "The card.toml of each founder, including yours, in any order.")
+        list[Path],
+        argument("CARD", "The card.toml files of all founding members, including your own, in any order."),
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Compute the fingerprint of all founders' keys, for scripts that found a coalition by invitation.
+    """Compute the fingerprint of all founding members' keys, for use in scripted invitations.
 
-    Give it as --fingerprint to `invite --member` and to `join CODE`. Get the cards over a channel that you trust.
+    Pass the result to the --fingerprint option of `invite --member` and `join CODE`. Make sure that you
+    obtain the card files over a trusted channel.
     """
     from comity.node.coalition.cards import read_card, require_distinct
     from comity.node.coalition.invitation_fingerprint import founders_fingerprint, in_groups
@@ -199,9 +224,14 @@ def fingerprint_of_cards(
 def _closed_choice(assets: list[str] | None, keep: list[str] | None, *, closed: bool | None) -> bool | None:
     """Whether the inviter has asked for closed rules, or for open ones; None if for neither."""
     if closed is not None and not assets:
-        raise ConfigError("--closed and --open choose the rules for --asset: add --name and --asset")
+        raise ConfigError(
+            "--closed and --open apply only to the policy generated for --asset. Add --name and --asset."
+        )
     if not keep:
         return closed
     if closed is False or not assets:
-        raise ConfigError("--keep lists the columns of a closed export: add --asset, and leave out --open")
+        raise ConfigError(
+            "--keep sets the allowlist for a closed export, so it requires --asset and cannot be combined"
+            " with --open."
+        )
     return True

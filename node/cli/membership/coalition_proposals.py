@@ -30,12 +30,16 @@ ReasonOption = Annotated[
     str,
     option(
         "CODE",
-        "The reason, as a code in lower case, such as policy_changed or partner_silent.",
+        "A lowercase reason code, such as policy_changed or partner_silent.",
         "--reason",
     ),
 ]
 ProposalArgument = Annotated[
-    str, argument("PROPOSAL", "The id of the draft, at least its first 6 digits, or its file.")
+    str,
+    argument(
+        "PROPOSAL",
+        "The draft's ID (a prefix of at least 6 characters is enough), or the path to its proposal file.",
+    ),
 ]
 
 
@@ -47,22 +51,24 @@ ProposalArgument = Annotated[
 )
 def propose(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "The coalition file with the draft.")],
+    file: Annotated[Path, argument("FILE", "The coalition file that contains the draft.")],
     days: Annotated[
         int | None,
         number(
             1,
             30,
-            f"Days until the proposal ends. Default: {DAYS}. A proposal that is open can get more time, not less.",
+            f"Number of days until the proposal expires. Defaults to {DAYS}. You can extend an open"
+            " proposal, but not shorten it.",
             "--days",
         ),
     ] = None,
     reason: ReasonOption = "",
 ) -> None:
-    """Propose a configuration version (epoch): the nodes pass the draft on, and every member is asked to sign it.
+    """Propose a configuration version (epoch) by sending the draft to all members for signing.
 
-    Each member finds it with `comity coalition proposals`, in `comity waiting` and on the page. In a coalition with
-    ballots, the nodes adopt the draft as soon as a quorum has signed it. Otherwise all members have to sign.
+    Members see the proposal in `comity coalition proposals`, `comity waiting`, and the web UI. If the
+    coalition uses ballots, the nodes adopt the draft as soon as a quorum has signed it. Otherwise, all
+    members must sign.
     """
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.verifying import require_author, verified
@@ -79,7 +85,7 @@ def propose(
     author = content.draft.header.member
     is_own = author == hand.config().member
     if not is_own and (days or reason):
-        warn([f"{author} wrote this draft, so --days and --reason have no effect here"], strict=False)
+        warn([f"Ignoring --days and --reason, because this draft was created by {author}."], strict=False)
     before = _proposed_until(hand, content.draft.id)
     # The node refuses a time after the longest one, and its clock may be behind.
     lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
@@ -89,11 +95,13 @@ def propose(
     def say(out: Console) -> None:
         _say_proposal(out, hand, value)
         if before and value["until"] > before:
-            out.print(f"It was proposed before, and was open until {when(before)}.")
+            out.print(f"This draft had already been proposed. Its previous deadline was {when(before)}.")
         elif before:
-            out.print("It was proposed before, and stays open as long as it was.")
+            out.print("This draft had already been proposed. Its deadline is unchanged.")
             if is_own and days:
-                out.print(f"To end it earlier: comity coalition withdraw {value['draft'][:16]}")
+                out.print(
+                    "To close the proposal early, run:", f"  comity coalition withdraw {value['draft'][:16]}"
+                )
 
     show(value, at.as_json, say)
 
@@ -103,10 +111,13 @@ def _advice_without_draft(hand: Hand, content: CoalitionFile, file: Path) -> str
     held = hand.coalition() if hand.home.coalition.exists() else None
     if content.epochs and (held is None or newest >= len(held.epochs)):
         return (
-            f"nobody has to sign epoch {newest} any more, so there is nothing to propose. Bring it into force:"
-            f" comity coalition join {word(file)} --home {hand.home.word}"
+            f"There is nothing to propose, because epoch {newest} already has all required signatures. To"
+            f" activate it, run: comity coalition join {word(file)} --home {hand.home.word}"
         )
-    return "the file has no draft. Make one, for example with `comity policy publish` or `comity coalition admit`"
+    return (
+        "The file does not contain a draft. Create one with a command such as `comity policy publish` or"
+        " `comity coalition admit`."
+    )
 
 
 def _proposed_until(hand: Hand, draft: bytes) -> int:
@@ -129,12 +140,15 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     held = hand.coalition() if hand.home.coalition.exists() else None
     if held is None or file.draft is None or held.coalition != file.coalition:
         return
-    number, again = file.draft.header.number, "To propose the change again, draft it again"
+    number, again = file.draft.header.number, "To propose the change again, create a new draft."
     if number < len(held.epochs):
         is_it = held.epochs[number].id == file.draft.id
-        which = "this draft is" if is_it else "another draft is"
+        which = "this draft" if is_it else "a different draft"
         raise ConfigError(
-            f"there is nothing to {deed}: {which} epoch {number}, and epoch {len(held.epochs) - 1} is in force"
+            (
+                f"There is nothing to {deed}, because {which} was already adopted as epoch {number}."
+                f" The active epoch is {len(held.epochs) - 1}."
+            )
             + ("" if is_it else f". {again}")
         )
     known: list[EpochProposal] = []
@@ -144,9 +158,17 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
         if proposal["draft"] != file.draft.id.hex() or proposal["state"] != "withdrawn":
             continue
         if deed != "sign" or is_by_ballot(file.draft):
-            raise ConfigError(f"there is nothing to {deed}: the proposal was withdrawn. {again}")
+            raise ConfigError(f"There is nothing to {deed}, because the proposal was withdrawn. {again}")
         # Those who have signed it can sign no other draft, so the others must be able to finish it.
-        warn([f"{proposal['member']} has withdrawn this draft. It still counts if all sign it"], strict=False)
+        warn(
+            [
+                (
+                    f"{proposal['member']} has withdrawn this draft, but it will still take effect if all"
+                    " members sign it."
+                )
+            ],
+            strict=False,
+        )
 
 
 def require_proposal_file(hand: Hand, file: Path) -> None:
@@ -156,8 +178,9 @@ def require_proposal_file(hand: Hand, file: Path) -> None:
     folders = {home.proposals.resolve() for home in (Home(hand.home.path), *hand.home.coalitions())}
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
-            f"{file}: this proposal is not open any more: it was chosen or withdrawn, another one was chosen, or it has"
-            " ended. Open ones: comity coalition proposals"
+            f"{file}: This proposal is no longer open. It was adopted, withdrawn, or superseded, or it has"
+            " expired. To list open proposals, run:",
+            command="comity coalition proposals",
         )
 
 
@@ -168,7 +191,7 @@ def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str
 
     newest = file.newest
     if newest is None:
-        raise ConfigError("the file has no configuration version")
+        raise ConfigError("The file does not contain a configuration version (epoch).")
     held = {record.id for record in hand.coalition().records}
     lacked = (record for record in file.records if record.id not in held and record.header.kind != "epoch")
     draft, *records = (base64.b64encode(r.encoded()).decode() for r in (newest, *lacked))
@@ -187,24 +210,24 @@ def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str
     in_each=True,
 )
 def proposals(at: CommonOptions) -> None:
-    """List the proposed configuration versions (epochs), with their signatures, declines and deadlines.
+    """List proposed configuration versions (epochs), their deadlines, and who has signed or declined.
 
-    The node keeps a coalition file for each of them in the folder `proposals` of its node directory. Look at it with
-    `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
+    The node stores a coalition file for each proposal in the `proposals` subdirectory of the node directory.
+    Review a proposal with `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
     """
     hand = at.hand()
     entries = hand.reader().proposals()
 
     def say(out: Console) -> None:
         if not entries:
-            out.print("No proposals are open.")
+            out.print("No open proposals.")
             out.print(
-                "Proposals that were not chosen end with each new configuration version. Draft them again if you need"
-                " them."
+                "When a new epoch takes effect, all other proposals are closed. If you still need one of"
+                " those changes, create a new draft."
             )
         say_proposals(out, hand, entries)
         if sum(entry["state"] in ("signing", "ballot") for entry in entries) > 1:
-            out.print("Only one of them comes into force, and the others end.")
+            out.print("Only one of these proposals can take effect. The others will then be closed.")
 
     show([*entries], at.as_json, say)
 
@@ -215,10 +238,10 @@ def proposals(at: CommonOptions) -> None:
     "comity coalition withdraw 3f9c21 --reason not_needed",
 )
 def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
-    """Withdraw a proposal of this organization, or decline one of another member.
+    """Withdraw your organization's proposal, or decline another member's proposal.
 
-    A withdrawn proposal does not come into force, unless the nodes have begun their ballot on it. A declined proposal
-    still comes into force if enough other members sign it.
+    A withdrawn proposal does not take effect unless the nodes have already started a ballot on it. A declined
+    proposal still takes effect if enough other members sign it.
     """
     from comity.node.client.governance_forms import DeclineForm
 
@@ -237,16 +260,16 @@ def _whole_draft_id(text: str, drafts: Sequence[str]) -> str:
     if len(matches) != 1:
         open_ones = ", ".join(draft[:16] for draft in drafts) or "none"
         raise ConfigError(
-            f"{text}: {len(matches) or 'no'} proposals have an id that begins so; open are: {open_ones}"
+            f"{len(matches) or 'No'} proposals match the ID prefix {text}. Open proposals: {open_ones}."
         )
     return matches[0]
 
 
 _STATES: Final = {
-    "signing": "is being signed",
-    "ballot": "has enough signatures, and the nodes choose it",
+    "signing": "is collecting signatures",
+    "ballot": "has enough signatures and is being adopted by the nodes",
     "withdrawn": "was withdrawn",
-    "ended": "has ended without enough signatures",
+    "ended": "expired without enough signatures",
 }
 
 
@@ -272,32 +295,38 @@ def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
         member: f"declined{f': {code}' if code else ''}" for member, code in proposal["declined"].items()
     }
     rows = [
-        (member, f"signed, and {declined.pop(member)}" if member in declined else "signed")
+        (member, f"signed, but also {declined.pop(member)}" if member in declined else "signed")
         for member in proposal["signed"]
     ]
     rows += declined.items()
-    rows += [(member, "not yet") for member in proposal["missing"] if member not in declined]
-    table(out, ("MEMBER", "ANSWER"), rows, "Nobody has signed.")
+    rows += [(member, "pending") for member in proposal["missing"] if member not in declined]
+    table(out, ("MEMBER", "RESPONSE"), rows, "No members have signed.")
     if proposal["state"] == "signing":
-        out.print(f"It needs the signatures of {counted(proposal['needed'], 'member')}.")
+        out.print(f"The proposal requires signatures from {counted(proposal['needed'], 'member')}.")
         newcomers = newcomers_of(proposal)
         if beside := newcomers.intersection(proposal["signed"]):
-            out.print(f"Signatures of newcomers do not count towards these: {', '.join(sorted(beside))}.")
+            out.print(
+                f"Signatures from new members do not count toward that number: {', '.join(sorted(beside))}."
+            )
         if unsigned := newcomers.difference(proposal["signed"]):
-            out.print(f"Newcomers have to sign it, too. Not yet: {', '.join(sorted(unsigned))}.")
-            out.print("Send them the file of the draft, and propose the file that they have signed.")
+            out.print(f"New members must also sign. Waiting for: {', '.join(sorted(unsigned))}.")
+            out.print("Send them the draft file, and then propose the signed file that they return.")
         if len({*proposal["signed"], *proposal["missing"]} - newcomers - set(declined)) < proposal["needed"]:
-            out.print("It cannot get them, unless a member that declined signs after all.")
+            out.print("The proposal cannot collect enough signatures unless a member that declined signs it.")
     # A node that still runs an earlier release does not say this.
     if proposal.get("awaited"):
-        out.print(f"Too few nodes have taken part. Not yet: {', '.join(proposal['awaited'])}.")
-        out.print("There, `comity node doctor` says why.")
+        out.print(
+            "Not enough nodes have participated in the ballot. Waiting for:"
+            f" {', '.join(proposal['awaited'])}."
+        )
+        out.print("To find out why, ask those members to run `comity node doctor`.")
     out.print(
-        f"Draft {proposal['draft'][:16]}, of {when(proposal['drafted'])}. Open until {when(proposal['until'])}."
+        f"Draft {proposal['draft'][:16]}, created {when(proposal['drafted'])}. Open until"
+        f" {when(proposal['until'])}."
     )
     if proposal["yours"]:
         file = word(proposal_file(hand.home, bytes.fromhex(proposal["draft"])))
-        out.print(f"To look at it:  comity coalition show {file}")
+        out.print(f"To review it:   comity coalition show {file}")
         out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.word}")
         out.print(
             f"To decline it:  comity coalition withdraw {proposal['draft'][:16]} --home {hand.home.word}"

@@ -27,7 +27,7 @@ from comity.node.cli.membership.invitation_steps import expected_digits, key_lin
 from comity.node.cli.terminal.errors import naming, require_yes
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import Console, show, show_lines
+from comity.node.cli.terminal.output import Console, joined_messages, show, show_lines
 from comity.node.client import NodeError
 from comity.node.client.governance_answers import EpochProposal
 from comity.node.coalition.cards import read_card
@@ -56,7 +56,7 @@ def sign_named(
     is_name = not named.exists() and named.suffix != ".toml" and len(named.parts) == 1
     file, newcomer = _find_proposal(at, named.name.lower()) if is_name else (named, "")
     if expect_key and not newcomer:
-        raise ConfigError("--expect-key needs the domain of a newcomer in place of FILE")
+        raise ConfigError("--expect-key requires the invitee's domain as the argument instead of a file.")
     if not newcomer or (yes and not expect_key):
         sign_file(at, file, days, out, yes=yes)
         return
@@ -65,10 +65,19 @@ def sign_named(
     for key in keys:
         if not key.value.hex().startswith(expected):
             raise ConfigError(
-                f"{newcomer} has the key {key.value.hex()}, not the expected one. Nothing was signed"
+                f"The key for {newcomer} is {key.value.hex()}, which does not match --expect-key. Nothing"
+                " was signed."
             )
-    lines = [f"Have {newcomer} read its key to you over another channel, such as a phone call:"]
-    lines += [*(key_line(newcomer, key) for key in keys), "Have you compared the keys, and do you sign this?"]
+    lines = [
+        (
+            f"Ask {newcomer} to read you their key over a separate channel, such as a phone call. It must"
+            " match:"
+        )
+    ]
+    lines += [
+        *(key_line(newcomer, key) for key in keys),
+        "Do the keys match, and do you want to sign this draft?",
+    ]
     sign_file(at, file, days, out, yes=bool(expected), question="\n".join(lines))
 
 
@@ -98,12 +107,14 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
             ]
     if not matches:
         raise ConfigError(
-            f"{name} is not a file, and no open proposal has this id or admits this organization. The node has to"
-            " run, and a new proposal takes a few seconds to arrive. Open ones: comity coalition proposals"
+            f"{name} does not match a file, the ID of an open proposal, or an invitee's domain. Check that"
+            " the node is running. A new proposal can take a few seconds to arrive. To list open proposals,"
+            " run:",
+            command="comity coalition proposals",
         )
     if len(matches) > 1:
         files = ", ".join(word(file) for file, _ in matches)
-        raise ConfigError(f"{name} fits {len(matches)} proposals. Name the file of one: {files}")
+        raise ConfigError(f"{name} matches {len(matches)} proposals. Specify one of these files: {files}")
     ((file, proposal),) = matches
     ends = time.monotonic() + FILE_WAIT_S
     while not file.exists() and time.monotonic() < ends:
@@ -113,14 +124,21 @@ def _find_proposal(at: SigningOptions, name: str) -> tuple[Path, str]:
     # A raised quorum ends by itself when the number of members changes.
     if others := [c["message"] for c in proposal["changes"] if c["member"] != name and c["what"] != "quorum"]:
         raise ConfigError(
-            f"the proposal that admits {name} changes more: {'; '.join(others)}. To see and sign all of it:"
-            f" comity coalition sign {word(file)}"
+            f"The proposal that admits {name} also makes other changes:"
+            f" {joined_messages(others).removesuffix('.')}. To review and sign the whole proposal, run:",
+            command=f"comity coalition sign {word(file)}",
         )
     return file, name
 
 
 def sign_file(
-    at: SigningOptions, file: Path, days: int, out: Path | None, *, yes: bool, question: str = "Sign this?"
+    at: SigningOptions,
+    file: Path,
+    days: int,
+    out: Path | None,
+    *,
+    yes: bool,
+    question: str = "Sign this draft?",
 ) -> None:
     hand = at.hand()
     require_proposal_file(hand, file)
@@ -161,22 +179,30 @@ def sign_file(
 def _say_signed(console: Console, value: Any, before: CoalitionFile, hand: Hand) -> None:
     say_standing(console, value)
     if value["node_told"]:
-        console.print("The running node has the signature, and passes it on.")
+        console.print("The running node has received your signature and will send it to the other members.")
     if before.draft is not None:
         if not value["changed"]:
-            signed = f"{hand.config().member} has signed epoch {before.draft.header.number} already"
-            console.print(f"Nothing changed: {signed}.")
+            signed = f"{hand.config().member} has already signed epoch {before.draft.header.number}"
+            console.print(f"Nothing changed, because {signed}.")
     elif value["changed"]:
-        console.print("The file has a new certificate for this node, which uses it from its next start.")
-        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
+        console.print(
+            "Added a new certificate for this node to the file. The node will use it after its next start."
+        )
+        console.print(
+            "Next, install the updated file:",
+            f"  comity coalition join {value['file']} --home {hand.home.word}",
+        )
         if hand.home.has_several:
             console.print(
-                f"To renew it in the other coalitions, too: comity coalition sign --home {hand.home.word}"
+                "To also renew the certificate in your other coalitions, run:",
+                f"  comity coalition sign --home {hand.home.word}",
             )
         console.print("Then restart the node.")
     else:
-        done = f"epoch {value['epoch']} is signed by all, and the certificate of this node is in it"
-        console.print(f"Nothing changed: {done}.")
+        done = (
+            f"Epoch {value['epoch']} is fully signed, and the file already contains this node's certificate"
+        )
+        console.print(f"Nothing changed. {done}.")
 
 
 def _submit_signature(hand: Hand, file: CoalitionFile) -> bool:
@@ -200,8 +226,8 @@ def _require_rules_in_file(file: CoalitionFile) -> None:
     missing = bodies_missing(file, file.draft) if file.draft is not None else []
     if missing:
         raise ConfigError(
-            f"the file lacks {', '.join(missing)}, so you cannot see what you would sign: get the file again from "
-            "the member that drafted it"
+            f"The draft cannot be reviewed, because the file is missing {', '.join(missing)}. Ask the member"
+            " that created the draft to send it again."
         )
 
 
@@ -230,14 +256,17 @@ def undo_signature(at: SigningOptions, named: Path, *, yes: bool) -> None:
     is_id = is_prefix(str(named)[:63]) and not named.exists()
     draft, files = unsent_signature(hand.home, member, str(named) if is_id else named)
     claim = (
-        "no copy with your signature has left this machine, and no other copy exists. If one does, and all members sign"
-        " both drafts, the coalition splits in two"
+        "no signed copy has left this machine and no other copy exists. If a copy does exist and all"
+        " members sign both drafts, the coalition will split in two"
     )
     if not yes and not at.can_ask:
-        raise ConfigError(f"nothing was changed. Repeat the command with --yes only if {claim}")
+        raise ConfigError(
+            "Nothing was changed, because withdrawing a signature requires confirmation. Rerun the command"
+            f" with --yes only if {claim}."
+        )
     if not yes:
-        require_yes(f"Go on only if {claim}. Withdraw the signature?")
+        require_yes(f"Continue only if {claim}. Withdraw the signature?")
     take_back(hand.home, draft, files)
-    deleted = f", and deleted {', '.join(map(str, files))}" if files else ""
-    line = f"Withdrew the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
+    deleted = f" and deleted {', '.join(map(str, files))}" if files else ""
+    line = f"Withdrew your signature from draft {draft[:16]}{deleted}. You can now sign a different draft."
     show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, line)

@@ -19,26 +19,26 @@ RULE_WARNINGS_MAX: Final = 3
 """Warnings about rules that a member reads before it signs a draft."""
 _NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
 _MARKS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
+_STATE_LABELS: Final[Mapping[str, str]] = {"founded": "established", "gathering": "no draft yet"}
 _WORDS: Final[Mapping[str, str]] = {
-    "observation_weight": "weight of another member's observation",
+    "observation_weight": "weight of each other member's endorsement",
     "weight_min": "minimum weight",
-    "ballots": "signatures that a change needs",
-    "class": "class of authority",
+    "ballots": "signatures required for a change",
+    "class": "authority class",
     "closed": "closed data classes",
-    "column_classes": "classes of columns in all assets",
-    "releases": "copies for members",
-    "rules": "text of the rules",
+    "column_classes": "column classes for all assets",
+    "releases": "releases to members",
+    "rules": "rule text",
     "sealed": "sealed data classes",
-    "table": "terms of the table",
+    "table": "table definition",
 }
 
 
 def say_standing(out: Console, standing: Any) -> None:
     """Print the members of a coalition, and who has signed."""
     number = standing["draft"] if standing["draft"] is not None else standing["epoch"]
-    out.print(
-        f"Coalition {standing['name']}: epoch {number}, {standing['state']}. {standing['tolerance'].capitalize()}."
-    )
+    state = _STATE_LABELS.get(standing["state"], standing["state"])
+    out.print(f"Coalition {standing['name']}: epoch {number}, {state}. {standing['tolerance'].capitalize()}.")
     table(
         out,
         ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
@@ -57,9 +57,15 @@ def say_standing(out: Console, standing: Any) -> None:
     )
     out.print(f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {when(standing['started'])}.")
     if standing["unsigned"]:
-        out.print(f"Waits for the signature of {_signers_awaited(standing)}: comity coalition sign FILE")
+        out.print(
+            f"Waiting for signatures from {_signers_awaited(standing)}. To sign, run:",
+            "  comity coalition sign FILE",
+        )
     elif standing["ballot"]:
-        out.print("Enough members have signed it. Once it is proposed, the nodes choose it by themselves.")
+        out.print(
+            "Enough members have signed this draft. Once it is proposed, the nodes will adopt it"
+            " automatically."
+        )
     # A member that has not signed yet certifies its node when it signs.
     alone = [
         node["node"]
@@ -68,15 +74,18 @@ def say_standing(out: Console, standing: Any) -> None:
         if member["signed"] and not node["certified"]
     ]
     if alone:
-        out.print(f"No certificate yet for {', '.join(alone)}: its organization signs the file again.")
+        out.print(
+            f"No certificate yet for {', '.join(alone)}. To add one, the node's organization must sign the"
+            " file again."
+        )
     if standing["missing"]:
-        out.print(f"The file lacks {', '.join(standing['missing'])}.")
+        out.print(f"The file is missing {', '.join(standing['missing'])}.")
     if standing["complete"] and len(standing["members"]) > 1:
-        out.print("It is complete: everyone can join with it (comity coalition join FILE).")
+        out.print("The file is complete. Each member can now join with:", "  comity coalition join FILE")
     elif standing["complete"]:
-        out.print("It is complete.")
+        out.print("The file is complete.")
     if standing["fingerprint"] and standing["state"] == "founded":
-        out.print(f"Fingerprint of its roots, to compare through another channel: {standing['fingerprint']}")
+        out.print(f"Roots fingerprint (compare it over a separate channel): {standing['fingerprint']}")
 
 
 def _signers_awaited(standing: Any) -> str:
@@ -85,8 +94,8 @@ def _signers_awaited(standing: Any) -> str:
     others = [member for member in standing["unsigned"] if member not in own]
     if not standing["ballot"] or not others:
         return ", ".join(standing["unsigned"])
-    wanted = f"enough of {', '.join(others)} ({standing['needed']} members have to sign)"
-    return f"{', '.join(own)}, and of {wanted}" if own else wanted
+    wanted = f"some of {', '.join(others)} ({standing['needed']} members must sign in total)"
+    return f"{', '.join(own)}, and from {wanted}" if own else wanted
 
 
 def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
@@ -96,7 +105,10 @@ def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None)
         hint = f" ({warning['hint']})" if warning["hint"] else ""
         out.print(f"{warning['file']}{place}: warning: {warning['message']} [{warning['code']}]{hint}")
     if most is not None and len(warnings) > most:
-        out.print(f"{counted(len(warnings) - most, 'more warning')}: comity coalition show FILE --json")
+        out.print(
+            f"{counted(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
+            "  comity coalition show FILE --json",
+        )
 
 
 def say_drafted(console: Console, hand: Hand, value: Any) -> None:
@@ -110,21 +122,30 @@ def say_next(console: Console, hand: Hand, value: Any) -> None:
     """Print the next step after an epoch was drafted."""
     if value["ballot"]:
         if value["own_missing"]:
-            console.print(f"First send {value['file']} to {', '.join(value['own_missing'])}. Each signs it")
-            console.print("(`comity coalition sign`) and sends it back.")
-        console.print(f"Next: comity coalition propose {value['file']} --home {hand.home.word}")
-        console.print("The nodes pass it on. They choose it when enough members have signed it.")
+            console.print(f"First, send {value['file']} to {', '.join(value['own_missing'])}.")
+            console.print("Each recipient must sign it with `comity coalition sign` and send it back.")
+        console.print(
+            "Next, propose the draft:", f"  comity coalition propose {value['file']} --home {hand.home.word}"
+        )
+        console.print("The nodes will distribute the draft and adopt it once enough members have signed.")
         return
     if not value["unsigned"]:
         # In a coalition of one, nobody else has to see the draft.
-        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
+        console.print(
+            "Next, activate the change:", f"  comity coalition join {value['file']} --home {hand.home.word}"
+        )
         return
-    console.print(f"Next: send {value['file']} to {', '.join(value['unsigned'])}. Each member looks at it")
+    console.print(f"Next, send {value['file']} to {', '.join(value['unsigned'])}.")
     console.print(
-        "(`comity coalition show FILE`), signs it (`comity coalition sign FILE`) and sends it back."
+        "Each member must review it, sign it, and send it back:",
+        "  comity coalition show FILE",
+        "  comity coalition sign FILE",
     )
     if value["epoch"] is not None:
-        console.print(f"Or let the nodes pass it on: comity coalition propose {value['file']}")
+        console.print(
+            "Alternatively, have the nodes distribute the draft:",
+            f"  comity coalition propose {value['file']}",
+        )
 
 
 # Rules and classification
@@ -132,25 +153,28 @@ def say_next(console: Console, hand: Hand, value: Any) -> None:
 
 def say_governance(out: Console, governance: Any, *, full: bool = False) -> None:
     """Print the rules by which an epoch decides. `full` adds their text."""
-    out.print(f"Rules of epoch {governance['epoch']}")
-    members, faults = counted(governance["n"], "member"), counted(governance["f"], "fault")
-    out.print(f"  {members}, {faults} tolerated, a quorum is {governance['quorum']}")
-    signers = "a quorum of the members" if governance["ballots"] else "all members"
-    out.print(f"  A change takes the signatures of {signers}")
-    out.print(f"  Publishers of reference values: {', '.join(governance['publishers']) or 'none'}")
-    out.print(f"  Engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}")
+    out.print(f"Rules for epoch {governance['epoch']}")
+    members, faults = counted(governance["n"], "member"), counted(governance["f"], "faulty member")
+    out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
+    signers = "a quorum of members" if governance["ballots"] else "all members"
+    out.print(f"  Changes must be signed by {signers}")
+    out.print(f"  Reference value publishers: {', '.join(governance['publishers']) or 'none'}")
+    out.print(f"  Policy engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}")
     if not governance["engine_accepted"]:
-        out.print("    This version of Comity judges by another engine: the votes of its node do not count.")
+        out.print(
+            "    This version of Comity uses a different policy engine, so votes from a node running it are"
+            " ignored."
+        )
     for missing in governance["missing"]:
-        out.print(f"  The file lacks {missing}, so it cannot be shown.")
+        out.print(f"  Cannot show {missing}, because it is missing from the file.")
     table(
         out,
-        ("  CLASS OF AUTHORITY", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+        ("  AUTHORITY CLASS", "WEIGHT (ppm)", "PARENT CLASS", "ISSUED BY"),
         (
             (f"  {c['name']}", c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members")
             for c in governance["classes"]
         ),
-        "  No classes of authority.",
+        "  No authority classes.",
     )
     for policy in governance["policies"]:
         _say_policy(out, policy, full=full)
@@ -158,14 +182,14 @@ def say_governance(out: Console, governance: Any, *, full: bool = False) -> None
 
 def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     out.print("")
-    observers = f"; observers {', '.join(policy['observers'])}" if policy["observers"] else ""
+    observers = f" Observers: {', '.join(policy['observers'])}." if policy["observers"] else ""
     out.print(
-        f"Policy {policy['name']}: an intent needs a weight of at least {policy['weight_min']} ppm; each other member"
-        f" that endorses it adds {policy['observation_weight']} ppm{observers}"
+        f"Policy {policy['name']}: An intent requires a weight of at least {policy['weight_min']} ppm. Each"
+        f" endorsement from another member adds {policy['observation_weight']} ppm.{observers}"
     )
     table(
         out,
-        ("  RULE", "MODE", "ON", "REASON", "ASKS FOR"),
+        ("  RULE", "MODE", "ACTIONS", "REASON", "REQUIRES"),
         (
             (
                 f"  {rule['id']}",
@@ -176,22 +200,22 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
             )
             for rule in policy["rules"]
         ),
-        "  No rules: everything is refused.",
+        "  No rules are defined, so every step is refused.",
     )
     for rule in policy["rules"]:
         if rule["sentence"]:
-            out.print(f"  {rule['id']} says to people: {rule['sentence']}")
+            out.print(f"  Message for rule {rule['id']}: {rule['sentence']}")
     for problem in policy["problems"]:
-        out.print(f"  Does not compile: {problem}")
+        out.print(f"  Compilation error: {problem}")
     table(
         out,
-        ("  ASSETS", "DATA CLASS", "ROWS BY", "COLUMNS"),
+        ("  ASSETS", "DATA CLASS", "ROWS GROUPED BY", "COLUMNS"),
         ((f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a)) for a in policy["assets"]),
-        "  No assets: it governs nothing.",
+        "  This policy does not govern any assets.",
     )
     table(
         out,
-        ("  PURPOSE", "COLUMNS NEEDED", "EXECUTION MODES"),
+        ("  PURPOSE", "REQUIRED COLUMNS", "EXECUTION MODES"),
         (
             (
                 f"  {p['name']}",
@@ -204,21 +228,21 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     )
     if policy["releases"]:
         rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
-        table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
+        table(out, ("  RELEASED CLASS", "RECIPIENTS", "APPROVED BY"), rows, "")
     if policy.get("closed"):
-        out.print(f"  Closed, so only listed columns leave: {', '.join(policy['closed'])}.")
+        out.print(f"  Closed classes (only allowlisted columns are exported): {', '.join(policy['closed'])}.")
     if policy.get("column_classes"):
-        out.print(f"  In all assets: {_classes(policy['column_classes'])}.")
+        out.print(f"  Column classes for all assets: {_classes(policy['column_classes'])}.")
     if policy.get("sealed"):
-        out.print(f"  Sealed: {', '.join(policy['sealed'])}.")
+        out.print(f"  Sealed classes: {', '.join(policy['sealed'])}.")
     for recognition in policy.get("recognises", ()):
-        out.print(f"  Recognises {_recognition(recognition)}.")
+        out.print(f"  Recognizes coalition {_recognition(recognition)}.")
     for terms in policy.get("tables", ()):
         out.print(
-            f"  Table {terms['name']}, for pooled queries:", *(f"    {line}" for line in terms["words"])
+            f"  Table {terms['name']} (for pooled queries):", *(f"    {line}" for line in terms["words"])
         )
     if full:
-        out.print(f"  Text of the rules of {policy['name']}:")
+        out.print(f"  Full rule text for {policy['name']}:")
         for line in policy["text"].splitlines():
             out.print(f"    {line}")
 
@@ -227,8 +251,9 @@ def _recognition(entry: Any) -> str:
     classes = ", ".join(f"{theirs} as {ours}" for theirs, ours in entry["classes"].items())
     until = f", until {when(entry['until'])}" if entry["until"] else ""
     return (
-        f"{named(entry['name'])} from its epoch {entry['epoch']}, up to tier {entry['tier']}{until}; classes {classes};"
-        f" fingerprint to compare with one of its members: {entry['fingerprint']}"
+        f"{named(entry['name'])} from its epoch {entry['epoch']} onward, up to tier {entry['tier']}{until};"
+        f" class mapping: {classes}; fingerprint (confirm it with one of that coalition's members):"
+        f" {entry['fingerprint']}"
     )
 
 
@@ -236,7 +261,7 @@ def _columns(asset: Any) -> str:
     parts = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
     parts += _export_lines(asset["export"]) if "export" in asset else []
     parts.append(_classes(asset.get("column_classes", ())))
-    parts += [f"unchanged names in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
+    parts += [f"unchanged entries in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
     return "; ".join(filter(None, parts)) or "-"
 
 
@@ -245,13 +270,13 @@ def _classes(columns: Iterable[Any]) -> str:
     for column in columns:
         by_class.setdefault(column["class"], []).append(named(column["name"]))
     return "; ".join(
-        f"{data_class}, if present: {', '.join(names)}" for data_class, names in by_class.items()
+        f"{data_class} (if present): {', '.join(names)}" for data_class, names in by_class.items()
     )
 
 
 def _export_lines(export: Any) -> list[str]:
     lines = {
-        "keep_personal": "personal, and may leave",
+        "keep_personal": "personal but allowed for export",
         "plain": "not personal",
         "replaced": "replaced",
         "withhold": "withheld",
@@ -261,13 +286,13 @@ def _export_lines(export: Any) -> list[str]:
     ]
     has_decided = any(export[line] for line in ("keep_personal", "plain", "replaced"))
     if has_decided and export["lifts"]:
-        stated.append(f"these lines hold against the rules {', '.join(map(named, export['lifts']))}")
-    kept = "any column" if export["keep"] == ["*"] else ", ".join(map(named, export["keep"])) or "nothing yet"
-    return [f"keeps {kept}", *stated]
+        stated.append(f"rules that do not apply to these columns: {', '.join(map(named, export['lifts']))}")
+    kept = "all columns" if export["keep"] == ["*"] else ", ".join(map(named, export["keep"])) or "empty"
+    return [f"allowlist: {kept}", *stated]
 
 
 def _recipients(release: Any) -> str:
-    return "every member" if "*" in release["recipients"] else ", ".join(release["recipients"])
+    return "all members" if "*" in release["recipients"] else ", ".join(release["recipients"])
 
 
 def _approvals(release: Any) -> str:
@@ -281,9 +306,9 @@ def _approvals(release: Any) -> str:
 def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
     """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
     if not changes:
-        out.print(f"Nothing changes from epoch {before} except the signatures.")
+        out.print(f"No changes from epoch {before}, apart from the signatures.")
         return
-    out.print(f"Changes from configuration version (epoch) {before}: + added, - removed, ~ changed")
+    out.print(f"Changes from configuration version (epoch) {before} (+ added, - removed, ~ changed):")
     for change in changes:
         what = f"{_WORDS.get(change['what'], change['what'])} {change['name']}".rstrip()
         note = f" ({change['note']})" if "note" in change else ""
@@ -327,30 +352,30 @@ def _lines(what: str, value: Any) -> list[str]:
 
 _UNBOUND: Final = {
     None: "",
-    True: "; everybody may read versions without a content hash",
-    False: "; nobody may read versions without a content hash",
+    True: "; all members can read versions that have no content hash",
+    False: "; no one can read versions that have no content hash",
 }
 
 _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     "asset": lambda a: (
-        f"data class {a['data_class']}; rows by {a['rows_by'] or '-'}; columns {_columns(a)}"
+        (f"data class {a['data_class']}; rows grouped by {a['rows_by'] or '-'}; columns {_columns(a)}")
         + _UNBOUND[a["unbound"]]
     ),
-    "ballots": lambda value: "those of a quorum" if value else "those of all members",
+    "ballots": lambda value: "a quorum of members" if value else "all members",
     "class": lambda c: (
-        f"weight {c['weight']} ppm; within {c['within'] or '-'}; issued by"
+        f"weight {c['weight']} ppm; parent class {c['within'] or '-'}; issued by"
         f" {', '.join(c['issuers']) or 'all members'}"
     ),
     "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
-    "member": lambda m: f"writes {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
+    "member": lambda m: f"namespaces {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
     "purpose": lambda p: (
         f"columns {', '.join(map(named, p['columns'])) or '-'}"
-        + (f"; ways {', '.join(map(named, p['ways']))}" if p["ways"] else "")
+        + (f"; execution modes {', '.join(map(named, p['ways']))}" if p["ways"] else "")
     ),
     "recognition": _recognition,
     "releases": lambda value: (
         "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
-        or "any copy"
+        or "no restrictions on copies"
     ),
     "closed": lambda value: ", ".join(value) or "none",
     "column_classes": lambda value: _classes(value) or "none",
@@ -379,9 +404,10 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
     if now() <= started + late_s:
         return
     out.print(
-        f"Epoch {before + 1} was drafted at {when(started)}. Until all have signed it, work continues under epoch "
-        f"{before}.",
-        f"Outputs made under epoch {before} between {when(started + late_s)} and now: once epoch {before + 1} is in"
-        " force, partners' votes refuse them as inputs until their writers have materialized them again. If an output"
-        " has inputs from the same time, materialize the inputs again first.",
+        f"Epoch {before + 1} was drafted at {when(started)}. Steps continue to run under epoch {before}"
+        " until all members have signed it.",
+        f"Once epoch {before + 1} takes effect, partners will refuse to accept as inputs any outputs created"
+        f" under epoch {before} between {when(started + late_s)} and now, until those outputs are"
+        " materialized again. If such an output has inputs from the same period, rematerialize the inputs"
+        " first.",
     )

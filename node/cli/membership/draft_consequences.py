@@ -23,11 +23,14 @@ from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.spelling import assets_as_written
 
 ALL_RECORDS: Final = (
-    "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the"
-    " names, columns and sizes of your internal assets, and who wrote them. You cannot undo that. Found a second"
-    " coalition with the partner instead: comity coalition new"
+    "This is your organization's single-member coalition. Any partner you admit can access all of its"
+    " records, including past ones, which reveal the names, columns, and sizes of your internal assets and"
+    " who wrote them. This cannot be undone. Instead, create a second coalition with the partner: comity"
+    " coalition new"
 )
-_STAY: Final = "Its versions stay valid, and bundles that hold them verify."
+_STAY: Final = (
+    "Its existing asset versions remain valid, and bundles that contain them can still be verified."
+)
 
 
 def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
@@ -35,29 +38,37 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     if file.draft is None or not file.epochs:
         return newly_shared(hand, file)
     before, after = epoch_of(file.epochs[-1]), epoch_of(file.draft)
-    lines = [f"After epoch {file.draft.header.number}, {tolerance(len(after.members), after.quorum)}."]
+    lines = [
+        (
+            f"Fault tolerance in epoch {file.draft.header.number}: {tolerance(len(after.members), after.quorum)}."
+        )
+    ]
     if before.ballot_keys and not after.ballot_keys:
-        lines.append("It has too few members for ballots: from then on, all members sign every change.")
+        lines.append(
+            "The coalition will have too few members for ballots, so all members will have to sign every"
+            " future change."
+        )
     if after.ballot_keys and not before.ballot_keys:
         members = ", ".join(member.id for member in after.members)
         lines.append(
-            f"Install this version of Comity on all nodes first ({members}): an older node stays at epoch "
-            f"{file.epochs[-1].header.number}, and its votes do not count any more."
+            f"First install this version of Comity on all nodes ({members}). Older nodes will remain on"
+            f" epoch {file.epochs[-1].header.number}, and their votes will be ignored."
         )
     elif after.engines != before.engines:
         lines.append(
-            "Install this version of Comity on all nodes first: an older node cannot vote under the new rules."
+            "First install this version of Comity on all nodes. Older nodes cannot vote under the new rules."
         )
     elif renewals := _dropped_key_effects(hand, file, before, after):
-        lines += ["No node has to be upgraded.", *renewals]
+        lines += ["No nodes need to be upgraded.", *renewals]
     else:
-        lines.append("No node has to be upgraded or restarted.")
+        lines.append("No nodes need to be upgraded or restarted.")
     if after.engines != before.engines:
         lines += _edition_changes(before, after)
     if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
         lines.append(
-            "The newcomers read these rules and all records, and vote on every step that the rules cover. To keep "
-            "assets internal, found a further coalition with them instead: comity coalition new"
+            "The new members will be able to read these rules and all records, and will vote on every step"
+            " that the rules cover. To keep your assets internal, create a separate coalition with them"
+            " instead: comity coalition new"
         )
     lines += newly_shared(hand, file)
     staying = {member.id for member in after.members}
@@ -85,7 +96,7 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
         return []
     assets = sorted({output["asset"] for rows in asked for row in rows for output in row["assets"]})
     new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
-    note = "Partners will vote on the steps of these assets of yours, and read their names, columns and sizes"
+    note = "Partners will vote on steps for the following assets and see their names, columns, and sizes"
     return [f"{note}: {assets_as_written(first_of(new))}."] if new else []
 
 
@@ -99,18 +110,20 @@ def _dropped_key_effects(hand: Hand, file: CoalitionFile, before: Epoch, after: 
             continue
         if member.id != hand.config().member:
             lines.append(
-                f"{member.id} drops a key. If that key signed the certificate of its node, the votes of the node do "
-                "not count from then on, until it has run comity key renew and restarted the node."
+                f"{member.id} is removing a key. If that key signed its node's certificate, the node's votes"
+                f" will be ignored until {member.id} runs `comity key renew` and restarts the node."
             )
         elif not any((member.id, key_id(key)) in certified for key in member.keys):
             lines.append(
-                "The votes of your node do not count from then on, until you have run comity key renew and restarted "
-                "it. Until then, the coalition decides as if your node were down."
+                "Once the change takes effect, your node's votes will be ignored until you run `comity key"
+                " renew` and restart the node. In the meantime, the coalition will treat your node as"
+                " offline."
             )
             if had[member.id].intersection(member.keys):
                 lines.append(
-                    "To lose no vote, do both before you propose the draft, with a key that stays: comity key renew "
-                    "--organization-key FILE"
+                    "To avoid missing any votes, renew the node's key and restart it before you propose the"
+                    " draft. Use an organization key that you are keeping: comity key renew"
+                    " --organization-key FILE"
                 )
     return lines
 
@@ -121,34 +134,43 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
         known: Any = hand.reader().departure(member)
     except NodeError as exc:
         return [
-            f"{member} writes no new versions. {_STAY}",
-            f"Credentials that {member} issued end, and nobody votes on its intents.",
-            f"The node does not answer, so the affected assets and credentials were not counted: {exc.message}.",
+            f"{member} will no longer be able to write new asset versions. {_STAY}",
+            (
+                f"Credentials issued by {member} will become invalid, and members will no longer vote on its"
+                " intents."
+            ),
+            (
+                "Could not count the affected assets and credentials, because the node did not respond:"
+                f" {exc.message}"
+            ),
         ]
-    ends = "ends" if known["credentials"] == 1 else "end"
     lines = [
-        f"{member} writes {counted(known['assets'], 'asset')} that this node knows. {_STAY}",
-        f"Its {counted(known['credentials'], 'credential')} in force {ends}, and nobody votes on its intents.",
+        f"{member} writes {counted(known['assets'], 'asset')} known to this node. {_STAY}",
+        (
+            f"Its {counted(known['credentials'], 'active credential')} will become invalid, and members will"
+            " no longer vote on its intents."
+        ),
     ]
     if known["shared"]:
         more = known["shared"] - len(known["shared_first"])
         first = ", ".join((*known["shared_first"], *((f"{more} more",) if more else ())))
         if member == hand.config().member:
             lines.append(
-                f"You have a consent right over {counted(known['shared'], 'asset')} of other members: {first}. Nobody"
-                " may read their present versions after you have left, whatever you consented to before. Waive your"
-                " consent right first, with comity waive."
+                f"Your consent is required to use {counted(known['shared'], 'asset')} written by other"
+                f" members: {first}. After you leave, no one can read the current versions, regardless of"
+                " any consent you gave earlier. Before leaving, waive your consent right with `comity"
+                " waive`."
             )
             return lines
         lines.append(
-            f"It has a consent right over {counted(known['shared'], 'asset')} of yours: {first}. Nobody may read their"
-            " present versions after it has left, whatever it consented to before. Ask it to waive its consent right"
-            " first, with comity waive; or materialize them again without its data."
+            f"Its consent is required to use {known['shared']} of your assets: {first}. After it leaves, no"
+            " one can read the current versions, regardless of any consent it gave earlier. Ask it to waive"
+            " its consent right first with `comity waive`, or rematerialize those assets without its data."
         )
     if known["intents"]:
         lines.append(
-            f"{member} has a consent right over inputs of {counted(known['intents'], 'open intent')} of yours. Such an"
-            " intent cannot be decided while it is not a member. Your node withdraws it when an input has a newer"
-            " version."
+            f"Consent from {member} is required for the inputs of {known['intents']} of your open intents."
+            " These intents cannot be decided while it is not a member. Your node withdraws such an intent"
+            " when one of its inputs has a newer version."
         )
     return lines

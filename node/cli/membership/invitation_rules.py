@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from comity.attestation.bundles.engine_ids import NEWEST, engine_id
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.cli.terminal.output import warn
+from comity.node.cli.terminal.output import joined_messages, warn
 from comity.node.client.export_forms import REVIEW
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.coalition import founding as drafts
@@ -62,9 +62,13 @@ class Founding:
             ConfigError: a value or a file is wrong.
         """
         if not has_form(name, ShortText):
-            raise ConfigError("--name: this is not a short text")
+            raise ConfigError(
+                "Invalid value for --name. Use at most 255 characters and no control characters."
+            )
         if not has_form(purpose, Word):
-            raise ConfigError("--purpose: write lower-case letters, digits and underscores")
+            raise ConfigError(
+                "Invalid value for --purpose. Use only lowercase letters, digits, and underscores."
+            )
         patterns = dict.fromkeys(whole_pattern(asset, member="*") for asset in assets)
         files = shared_files(name, patterns, purpose, is_closed=is_closed, keep=keep)
         if tables and not patterns:
@@ -78,7 +82,10 @@ class Founding:
         names = [entry.name for entry in classes.classes]
         doubts = (doubt for source in sources for doubt in table_doubts(source.policy, (), (), names))
         if (doubt := next(doubts, None)) is not None:
-            raise ConfigError(f"nobody could approve an answer, because {doubt.message}; {doubt.hint}")
+            raise ConfigError(
+                "No one would be able to approve a site's response:"
+                f" {joined_messages([doubt.message, doubt.hint])}"
+            )
         drafts.digests_of(sources)
         require_readable(sources, [engine_id()])
         warnings = warnings_of(sources, classes, None) if policies else []
@@ -92,7 +99,7 @@ class Founding:
         tables = [terms for source in self.policies for terms in source.policy.tables]
         for terms in tables:
             lines = (f"  {line}" for line in terms_in_words(terms))
-            steps.tell(at, f"Table {terms.name}, for pooled queries:", *lines)
+            steps.tell(at, f"Table {terms.name} (for pooled queries):", *lines)
         if tables:
             steps.tell(at, *guesses, absence_tolerated(members))
         warn(guesses if at.as_json else [], strict=False)
@@ -112,12 +119,16 @@ class Founding:
                 require_readable(chosen.policies, [engine_id(edition)])
             except ConfigError as exc:
                 raise ConfigError(
-                    f"nothing was founded, because the older Comity of {older} cannot judge closed exports. Invite"
-                    " again after an upgrade there; or use --open, or a policy without `closed`, `keep` and lists"
-                    " right below [column_classes]"
+                    f"The coalition was not created, because the older version of Comity used by {older}"
+                    " does not support closed exports. Ask them to upgrade, and then invite them again."
+                    " Alternatively, use --open, or a policy that has no `closed` or `keep` settings and no"
+                    " lists directly under [column_classes]."
                 ) from exc
-            later = "After an upgrade there, run `comity coalition upgrade`"
-            warn([f"the older Comity of {older} cannot judge closed exports. {later}"], strict=False)
+            later = "After they upgrade, run `comity coalition upgrade`."
+            warn(
+                [(f"The older version of Comity used by {older} does not support closed exports. {later}")],
+                strict=False,
+            )
         chosen._say_exports(at)  # noqa: SLF001  a copy
         return chosen
 
@@ -128,12 +139,16 @@ class Founding:
         if closed:
             steps.tell(
                 at,
-                f"Exports are closed: an asset of the class {' or '.join(closed)} stores only its listed columns.",
-                f"To list {'further ones' if is_listed else 'them'}, its writer runs it once, and then: {review}",
+                f"Exports are closed: assets with the class {' or '.join(closed)} store only allowlisted"
+                " columns.",
+                f"To allowlist {'more columns' if is_listed else 'columns'}, the member that writes the"
+                f" asset must run it once and then run: {review}",
             )
         elif RULES_FILE in self.files:
             steps.tell(
-                at, "Exports are open: they lose columns with personal names, and any other column leaves."
+                at,
+                "Exports are open: columns whose names suggest PII are dropped, and all other columns are"
+                " exported.",
             )
 
     def keep_files(self, at: SigningOptions) -> None:
@@ -149,4 +164,4 @@ class Founding:
         with suppress(ConfigError):
             write_missing(folder, self.files)
             publish = f"comity policy publish --coalition {word(self.name)}"
-            steps.tell(at, f"To change its rules, edit {folder / POLICY_FILE}, and run: {publish}")
+            steps.tell(at, f"To change the coalition's rules, edit {folder / POLICY_FILE} and run: {publish}")

@@ -44,12 +44,12 @@ def expected_digits(at: SigningOptions, typed: str) -> str:
     digits = "".join(typed.split()).lower()
     if not typed and not at.can_ask:
         raise ConfigError(
-            "nothing was signed, because nobody can be asked to compare the keys. Run the command on a terminal,"
-            " without --json; or give the other organization's key with --expect-key"
+            "Nothing was signed, because the keys cannot be confirmed interactively. Run the command in a"
+            " terminal without --json, or pass the other organization's key with --expect-key."
         )
     if typed and not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS_MIN},}}", digits):
         raise ConfigError(
-            f"--expect-key: give at least the first {FINGERPRINT_DIGITS_MIN} hex digits of the key"
+            f"--expect-key requires at least the first {FINGERPRINT_DIGITS_MIN} hex digits of the key."
         )
     return digits
 
@@ -62,35 +62,46 @@ def key_line(member: str, key: PublicKey) -> str:
 def require_compared(at: SigningOptions, own: Card, other: Card, expected: str, question: str) -> None:
     """Show both keys. Raise `Refused` unless the other begins with `expected`; if that is empty, ask the person."""
     tell(
-        at, "Organization keys, yours first:", *(key_line(c.member, c.organization_key) for c in (own, other))
+        at,
+        "Organization keys (yours is listed first):",
+        *(key_line(c.member, c.organization_key) for c in (own, other)),
     )
     key = other.organization_key.value.hex()
     if expected and not key.startswith(expected):
-        text = f"{other.member} has the key {key}, not the expected one. No configuration version was signed"
-        raise Refused("invitation_declined", text, hint="somebody may have copied or swapped the code")
+        text = (
+            f"The key for {other.member} is {key}, which does not match --expect-key. No configuration"
+            " version was signed."
+        )
+        raise Refused(
+            "invitation_declined", text, hint=("Someone may have copied or replaced the invitation code.")
+        )
     if not expected:
-        tell(at, f"Have {other.member} read its key to you over another channel, such as a phone call.")
-        if not confirmed_afresh(f"Have you compared the keys, and {question}?"):
-            raise Refused("invitation_declined", "you have declined. No configuration version was signed")
+        tell(at, f"Ask {other.member} to read you their key over a separate channel, such as a phone call.")
+        if not confirmed_afresh(f"Do the keys match, and {question}?"):
+            raise Refused("invitation_declined", "You declined, so no configuration version was signed.")
 
 
 def expected_fingerprint(at: SigningOptions, typed: str | None, expect_key: str) -> bytes | None:
     """The checked value of `--fingerprint`. It may be None only if a person at the terminal compares it."""
-    source = "`comity coalition fingerprint` computes it from the cards of all founders"
+    source = (
+        "To compute the fingerprint from all founding members' card files, run `comity coalition"
+        " fingerprint`."
+    )
     if expect_key:
         raise ConfigError(
-            f"--expect-key checks one key, but named founders check all keys. Give --fingerprint instead: {source}"
+            "--expect-key verifies only one key, but an invitation created with --member requires verifying"
+            f" all keys. Use --fingerprint instead. {source}"
         )
     if typed is None:
         if at.can_ask:
             return None
         raise ConfigError(
-            "nothing was signed, because nobody can be asked to compare the fingerprint. Run the command on a"
-            f" terminal, without --json; or give --fingerprint: {source}"
+            "Nothing was signed, because the fingerprint cannot be confirmed interactively. Run the command"
+            f" in a terminal without --json, or pass --fingerprint. {source}"
         )
     digits = "".join(typed.split()).lower()
     if not re.fullmatch(rf"[0-9a-f]{{{FINGERPRINT_DIGITS}}}", digits):
-        raise ConfigError(f"--fingerprint: give all {FINGERPRINT_DIGITS} hex digits. {source}")
+        raise ConfigError(f"--fingerprint requires all {FINGERPRINT_DIGITS} hex digits. {source}")
     return bytes.fromhex(digits)
 
 
@@ -99,10 +110,11 @@ def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
     fingerprint = founders_fingerprint(members)
     tell(
         at,
-        f"All {len(members)} founders have come:",
-        *(f"  {member.id}, with assets of {', '.join(member.namespaces)}" for member in members),
+        f"All {len(members)} founding members have connected:",
+        *(f"  {member.id} (asset namespaces: {', '.join(member.namespaces)})" for member in members),
         f"Fingerprint of all keys: {in_groups(fingerprint)}",
-        "Compare all its digits with every founder over another channel, such as a conference call.",
+        "Compare the entire fingerprint with every founding member over a separate channel, such as a"
+        " conference call.",
     )
     return fingerprint
 
@@ -110,14 +122,17 @@ def show_founders(at: SigningOptions, members: Sequence[Member]) -> bytes:
 def require_same_fingerprint(fingerprint: bytes, expected: bytes | None, question: str) -> None:
     """Raise `Refused` unless the founders' fingerprint equals `expected`; if that is None, ask the person."""
     if expected is None:
-        if not confirmed_afresh(f"Does every founder see {in_groups(fingerprint)}, and {question}?"):
-            raise Refused("invitation_declined", "you have declined. No configuration version was signed")
+        if not confirmed_afresh(f"Does every founding member see {in_groups(fingerprint)}, and {question}?"):
+            raise Refused("invitation_declined", "You declined, so no configuration version was signed.")
     elif fingerprint != expected:
         raise Refused(
             "invitation_declined",
-            f"the founders have the fingerprint {in_groups(fingerprint)}, not the expected one. No configuration"
-            " version was signed",
-            hint="check the cards that you computed it from. Otherwise somebody may have copied or swapped a code",
+            f"The fingerprint of the founding members' keys is {in_groups(fingerprint)}, which does not"
+            " match --fingerprint. No configuration version was signed.",
+            hint=(
+                "Check the card files that you used to compute the fingerprint. If they are correct,"
+                " someone may have copied or replaced an invitation code."
+            ),
         )
 
 
@@ -130,7 +145,8 @@ def own_card(hand: Hand, key: PublicKey, others: Sequence[str]) -> Card:
     card = read_card(hand.home.card)
     if key != card.organization_key:
         raise ConfigError(
-            f"the key that signs is not the one in {hand.home.card}: name that key with --organization-key"
+            f"The signing key does not match the organization key in {hand.home.card}. Specify the matching"
+            " key with --organization-key."
         )
     is_near = all(map(is_local, others))
     return replace(card, addresses=tuple(place for place in card.addresses if is_near or not is_local(place)))
@@ -141,7 +157,8 @@ def classes_for(member: str, taxonomy: Taxonomy | None, wanted: str) -> Sequence
     classes = [c.name for c in (taxonomy.classes if taxonomy else ()) if not c.issuers or member in c.issuers]
     if wanted and wanted not in classes:
         raise ConfigError(
-            f"--automation: {member} cannot issue {wanted} in this coalition, only {', '.join(classes) or 'nothing'}"
+            f"--automation: {member} is not allowed to issue the authority class {wanted} in this coalition."
+            f" Allowed classes: {', '.join(classes) or 'none'}."
         )
     return classes
 
@@ -165,33 +182,44 @@ def finish(at: SigningOptions, hand: Hand, joined: JoinResult, automation: str) 
     }
     value |= {"roots": str(hand.home.roots), "node_told": joined.told, "node_problem": joined.problem}
     tell(
-        at, f"You are a member of {file.name}: {', '.join(file.in_force)}. {value['tolerance'].capitalize()}."
+        at,
+        f"You are now a member of {file.name} (members: {', '.join(file.in_force)})."
+        f" {value['tolerance'].capitalize()}.",
     )
     if joined.problem:
-        tell(at, f"The running node did not take it: {joined.problem}. Restart the node.")
+        tell(at, f"Restart the node, because it could not load the coalition while running: {joined.problem}")
     elif joined.told:
-        tell(at, "The running node has opened it.")
+        tell(at, "The running node has loaded the coalition.")
     else:
-        tell(at, f"Next: comity node start --detach --home {hand.home.word}")
+        tell(at, f"Next, start the node: comity node start --detach --home {hand.home.word}")
     proposed = automation or next(iter(classes_for(member, taxonomy_of(file, file.epochs[-1]), "")), "")
     later = (
         f"comity credential issue --coalition {word(file.name)} --kind automation --node-key --subject {AUTOMATION}"
         f" --class {proposed or 'CLASS'}"
     )
-    question = f"Your pipelines need a credential in it. Issue one to this node, as {proposed}?"
+    question = (
+        "Your pipelines need a credential in this coalition. Issue one to this node with the authority"
+        f" class {proposed}?"
+    )
     if automation or (proposed and at.can_ask and typer.confirm(question, default=True)):
         try:
             value["credential"] = _issue(at, hand, proposed)
         except ComityError as exc:
             code, message, _ = described(exc)
             raise Refused(
-                code, f"you have joined, but have no credential yet: {message}", hint=later
+                code,
+                f"You joined the coalition, but the credential could not be issued: {message}",
+                hint=later,
             ) from exc
     else:
-        tell(at, "Your pipelines need a credential in it:", f"  {later}")
+        tell(at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {later}")
     for policy in policies_of(file, file.epochs[-1]).values():
         for terms in policy.tables:
-            tell(at, "To answer questions, offer your data:", f"  comity offer FILE --as {word(terms.name)}")
+            tell(
+                at,
+                "To make your data available for pooled queries, run:",
+                f"  comity offer FILE --as {word(terms.name)}",
+            )
     if at.as_json:
         print_json(value)
 
@@ -206,5 +234,5 @@ def _issue(at: SigningOptions, hand: Hand, authority_class: str) -> str:
         # The node reads it from the coalition file when it starts.
         file = hand.coalition()
         join_with_file(hand, replace(file, records=(*file.records, record)))
-    tell(at, f"Issued the credential {record.id.hex()[:16]} to {AUTOMATION}, until {when(body.not_after)}.")
+    tell(at, f"Issued credential {record.id.hex()[:16]} to {AUTOMATION}, valid until {when(body.not_after)}.")
     return record.id.hex()

@@ -100,13 +100,13 @@ def run_invitation(
     until = now() + 60 * minutes
     with _open_code(hand, own, held, until) as opened:
         _say_code(at, opened.code, own, opened.via)
-        _, request = _await_request(at, {"the newcomer": opened.folder}, until, to_sign=False)
+        _, request = _await_request(at, {"the invitee": opened.folder}, until, to_sign=False)
         card = request.newcomer.proven(opened.context)
         domains = ", ".join(card.namespaces)
-        _say_arrived(at, card, f"{card.member} has used the code. It will write assets of {domains}.")
+        _say_arrived(at, card, f"{card.member} has used the code. It will write assets under {domains}.")
         if founding is not None:
             founding = founding.for_newcomers(at, {card.member: request.edition})
-        steps.require_compared(at, own, card, expected, f"do you admit {card.member}")
+        steps.require_compared(at, own, card, expected, f"do you want to admit {card.member}")
         file, draft = _draft_and_sign(hand, author, own, [card], founding)
         _say_draft(at, hand, file, card.member)
         opened.offer(author, own, file, draft)
@@ -145,9 +145,11 @@ def invite_founders(
         _report_stage(
             at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()}
         )
-        steps.require_same_fingerprint(compared, expected, f"do you found {founding.name} with them")
+        steps.require_same_fingerprint(
+            compared, expected, f"do you want to create {founding.name} with these members"
+        )
         file, draft = _draft_and_sign(hand, author, own, list(cards.values()), founding)
-        _say_draft(at, hand, file, "Each newcomer")
+        _say_draft(at, hand, file, "each invitee")
         for opened in codes.values():
             opened.offer(author, own, file, draft)
         for name, request in _replies(at, codes, until, members):
@@ -161,14 +163,22 @@ def invite_founders(
 def _require_newcomers(names: list[str], inviter: str) -> None:
     for name in names:
         if not has_form(name, MemberId):
-            raise ConfigError(f"--member {name}: name one organization by its domain in lower case")
+            raise ConfigError(
+                f"Invalid value for --member: {name}. Specify one organization's domain, in lowercase."
+            )
         if name == inviter:
-            raise ConfigError(f"--member {name}: this is your own organization. Name only the newcomers")
+            raise ConfigError(
+                f"--member {name} is your own organization. Specify only the organizations that you want to"
+                " invite."
+            )
         if names.count(name) > 1:
-            raise ConfigError(f"--member {name} is repeated. Name each newcomer once")
+            raise ConfigError(
+                f"--member {name} was specified more than once. Specify each invitee only once."
+            )
     if len(names) >= MEMBERS_MAX:
         raise ConfigError(
-            f"a coalition has at most {MEMBERS_MAX} members, including you. Name at most {MEMBERS_MAX - 1} newcomers"
+            f"Too many invitees. A coalition can have at most {MEMBERS_MAX} members including you, so you"
+            f" can invite up to {MEMBERS_MAX - 1}."
         )
 
 
@@ -176,7 +186,7 @@ def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
     names = [held.file.name for held in taken_part_in(hand.home) if held.belonging.part == "member"]
     if founding.name in names:
         raise ConfigError(
-            f"you have a coalition named {founding.name} already. To admit a member, leave out --name"
+            f"You already belong to a coalition named {founding.name}. To invite a member to it, omit --name."
         )
     steps.classes_for(hand.config().member, founding.taxonomy, automation)
 
@@ -192,8 +202,11 @@ def _await_cards(
         if card.member != name:
             raise Refused(
                 "invitation_used",
-                f"{card.member} has used the code of {name}. Nothing was founded",
-                hint="somebody has copied the code. Invite again, and send the codes over another channel",
+                f"{card.member} used the code that was issued for {name}, so the coalition was not created.",
+                hint=(
+                    "Someone has copied the code. Create a new invitation, and send the codes over a"
+                    " different channel."
+                ),
             )
         editions[name] = request.edition
         _say_arrived(at, card, f"{name} has used its code.")
@@ -229,19 +242,22 @@ def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
         hand = hand.within(shared[0].file.coalition)
     if not shared or len(hand.coalition().in_force) == 1:
         raise ConfigError(
-            "an invitation admits only to a coalition that you have with partners. In your coalition of one, a partner"
-            " could get all internal records. Found a new one: comity coalition invite --name NAME --asset ASSET"
+            "You cannot invite a partner to your single-member coalition, because the partner could then"
+            " access all of your internal records. Select a coalition that already has partners, or create"
+            " a new one:",
+            command="comity coalition invite --name NAME --asset ASSET",
         )
     running().home, held = hand.home, hand.coalition()
     hand = hand.within(held.coalition)
     if hand.home not in [entry.home for entry in shared]:
-        raise ConfigError(f"you take no part in {held.name} any more")
+        raise ConfigError(f"You no longer participate in {held.name}.")
     if hand.home.coalition.stat().st_size > FILE_BYTES_MAX:
         raise ConfigError(
-            f"the file of {held.name} is too large for an invitation. Use `comity coalition admit`"
+            f"The coalition file for {held.name} is too large to send in an invitation. Use `comity"
+            " coalition admit` instead."
         )
     if len(held.in_force) >= MEMBERS_MAX:
-        raise ConfigError(f"{held.name} has {MEMBERS_MAX} members, which is the maximum")
+        raise ConfigError(f"{held.name} already has the maximum of {MEMBERS_MAX} members.")
     _require_no_proposal(hand)
     return hand
 
@@ -257,9 +273,10 @@ def _require_no_proposal(hand: Hand) -> None:
             has_ballots or proposal["member"] == hand.config().member
         ):
             raise ConfigError(
-                f"{proposal['member']} has proposed the next configuration version already, and only one draft can come"
-                f" into force. Finish it first; or let {proposal['member']} withdraw it and invite. See"
-                " `comity coalition proposals`"
+                f"{proposal['member']} has already proposed the next configuration version (epoch), and only"
+                f" one draft can take effect. Complete that proposal first, or ask {proposal['member']} to"
+                " withdraw it and send the invitation. To see the proposal, run:",
+                command="comity coalition proposals",
             )
 
 
@@ -270,12 +287,13 @@ def _card_of(hand: Hand, author: Author, held: CoalitionFile | None) -> Card:
         return replace(card, organization_key=key)
     if held is not None:
         raise ConfigError(
-            f"the key that signs is no key of {card.member} in {held.name}: name one with --organization-key"
+            f"The signing key is not registered for {card.member} in {held.name}. Specify a registered key"
+            " with --organization-key."
         )
     if not card.addresses:
         raise ConfigError(
-            "this node has no address, so a newcomer cannot reach it. Let the other side invite you, or start the node"
-            " with --address HOST:PORT"
+            "This node has no address, so invitees cannot connect to it. Ask the other organization to"
+            " invite you instead, or start the node with --address HOST:PORT."
         )
     return steps.own_card(hand, key, card.addresses)
 
@@ -298,10 +316,11 @@ def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
         at,
         {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},
         text,
-        f"Give this code only to the newcomer: `comity coalition join CODE`. It works once, until {when(code.until)}.",
-        f"The newcomer connects to {' or '.join(code.addresses)}"
-        + (f", where {via} relays." if via else "."),
-        "Keep this command running. Read your organization key to the newcomer:",
+        "Send this code only to the invitee, who passes it to `comity coalition join CODE`. It can be used"
+        f" once and expires at {when(code.until)}.",
+        f"The invitee will connect to {' or '.join(code.addresses)}"
+        + (f", relayed by {via}." if via else "."),
+        "Keep this command running, and read your organization key to the invitee:",
         steps.key_line(own.member, key),
     )
     _warn_if_local(code)
@@ -314,23 +333,28 @@ def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
         at,
         {"stage": "invited", "codes": texts, "until": first.until},
         *(line for name, text in texts.items() for line in (f"For {name}:", text)),
-        f"Give each code only to its newcomer: `comity coalition join CODE`. It works once, until {when(first.until)}.",
-        f"The newcomers connect to {' or '.join(first.addresses)}.",
-        "Keep this command running. When all have come, everybody sees one fingerprint to compare.",
+        "Send each code only to its invitee, who passes it to `comity coalition join CODE`. Each code can"
+        f" be used once and expires at {when(first.until)}.",
+        f"The invitees will connect to {' or '.join(first.addresses)}.",
+        "Keep this command running. Once all invitees have connected, everyone will see a fingerprint to"
+        " compare.",
     )
     _warn_if_local(first)
 
 
 def _say_draft(at: SigningOptions, hand: Hand, file: CoalitionFile, receiver: str) -> None:
     notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
-    steps.tell(at, *notes, f"{receiver} now gets the members and the rules.")
+    steps.tell(at, *notes, f"Sending the member list and rules to {receiver}.")
     warn(notes if at.as_json else [], strict=False)
 
 
 def _warn_if_local(code: Code) -> None:
     if all(map(is_local, code.addresses)):
-        cure = "Otherwise let the other side invite you, or start the node with --address HOST:PORT"
-        warn([f"the code works only on this machine. {cure}"], strict=False)
+        cure = (
+            "To invite a remote partner, start the node with --address HOST:PORT, or ask the partner to"
+            " invite you instead."
+        )
+        warn([f"This code works only on this machine. {cure}"], strict=False)
 
 
 def _await_request(
@@ -349,7 +373,9 @@ def _await_request(
                     return name, request
             time.sleep(LOOK_EVERY_S)
     raise Refused(
-        "invitation_expired", f"the code has expired while you waited for {whom}", hint="invite again"
+        "invitation_expired",
+        f"The invitation code expired while waiting for {whom}.",
+        hint=("Create a new invitation."),
     )
 
 
@@ -372,7 +398,7 @@ def _draft_and_sign(
         )
     file = drafts.sign_draft(file, author, own, now())
     if file.draft is None:
-        raise ConfigError("the draft does not need the newcomer's signature")
+        raise ConfigError("The draft does not require the invitee's signature.")
     return file, file.draft
 
 
@@ -384,13 +410,13 @@ def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, reques
         ConfigError: they do not verify.
     """
     if request.ended:
-        raise Refused("invitation_declined", f"{card.member} has declined. Nothing has changed")
+        raise Refused("invitation_declined", f"{card.member} declined the invitation. Nothing was changed.")
     key = card.organization_key
-    certificate = decoded(request.certificate, f"the certificate of {card.member}")
+    certificate = decoded(request.certificate, f"the certificate from {card.member}")
     if certificate.header.member != card.member or not drafts.certificate_for(
         [certificate], card.node, card.node_key
     ):
-        raise ConfigError(f"{card.member} has sent no certificate for the node on its card")
+        raise ConfigError(f"{card.member} did not send a certificate for the node listed in its card.")
     signed = replace(draft, signatures=(Signature(key_id(key), key.suite, request.signature),))
     records = {record.id: record for record in (certificate, *file.records)}
     file = drafts.completed(
@@ -410,7 +436,9 @@ def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str)
         at,
         {"stage": "proposed", "newcomer": newcomer, **entry},
         f"You and {newcomer} have signed. The proposal is open until {when(entry['until'])}.",
-        f"It needs {entry['needed']} present members. Ask {others} to compare the key of {newcomer}, and to run:",
+        f"It requires signatures from {entry['needed']} existing members. Ask {others} to verify the key"
+        f" with {newcomer} and then run:",
         f"  comity coalition sign {newcomer}",
-        f"Keep your node running: it then gives {newcomer} the coalition.",
+        f"Keep your node running so that it can send the coalition file to {newcomer} once the proposal is"
+        " adopted.",
     )

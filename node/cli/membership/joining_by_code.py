@@ -56,10 +56,10 @@ ANSWER_S: Final = 60.0
 """The timeout of one request. An answer can have 4 MiB."""
 PAUSE_S_MAX: Final = 3.0
 """The longest pause between two requests. It grows with the wait, which can last days."""
-_OR_FILE: Final = ". Once all have signed, you can also join with the coalition.toml of any member"
+_OR_FILE: Final = " Once all members have signed, you can also join using any member's coalition.toml."
 _GATHERED: Final = "gathered"
 """An answer with the list of all founders has reached this stage, besides its own."""
-_NEW: Final = "ask the inviter for a new code"
+_NEW: Final = "Ask the inviter for a new code."
 
 
 def join_by_code(
@@ -80,12 +80,20 @@ def join_by_code(
         folder.write(signed)
     for membership in memberships(hand.home):
         if any(epoch.id == signed.draft for epoch in membership.file.epochs):
-            message = f"the code is used: this node has joined {membership.file.name} with it"
-            raise Refused("invitation_used", message, hint="comity coalition list")
-    steps.tell(at, "You have signed. If you interrupt this command, repeat it later with the same code.")
+            message = f"This node has already used the code to join {membership.file.name}."
+            raise Refused(
+                "invitation_used", message, hint="To see your coalitions, run: comity coalition list"
+            )
+    steps.tell(
+        at,
+        "You have signed. If you interrupt this command, you can resume later by running it with the same"
+        " code.",
+    )
     file = parse_coalition(visit.until("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
-        raise ConfigError("the inviter has sent another coalition than you have signed. Nothing was joined")
+        raise ConfigError(
+            "The inviter sent a different coalition from the one you signed, so you have not joined it."
+        )
     joined = steps.join_with_file(hand, replace(file, name=epoch_of(file.epochs[-1]).coalition_name))
     visit.end(msgspec.structs.replace(signed.request, ended="joined"))
     steps.finish(at, hand, joined, automation)
@@ -95,18 +103,19 @@ def _require_fitting(code: Code, hand: Hand, expect_fingerprint: str | None) -> 
     if code.founder is None:
         if expect_fingerprint is not None:
             raise ConfigError(
-                "a code has the fingerprint in it. Give the inviter's key with --expect-key instead"
+                "--fingerprint does not apply to this invitation, because the code already includes the"
+                " fingerprint. Pass the inviter's key with --expect-key instead."
             )
     elif code.founder != hand.config().member:
         raise Refused(
             "code_wrong",
-            f"the code is for {code.founder}, and you are {hand.config().member}",
-            hint="ask the inviter for your own code; this code is not used up",
+            f"This code was issued for {code.founder}, but your organization is {hand.config().member}.",
+            hint="Ask the inviter for your own code. This attempt did not use up the code.",
         )
 
 
 def _expired_error(code: Code) -> Refused:
-    return Refused("invitation_expired", f"the code has expired at {when(code.until)}", hint=_NEW)
+    return Refused("invitation_expired", f"The invitation code expired at {when(code.until)}.", hint=_NEW)
 
 
 def _sign(
@@ -119,12 +128,16 @@ def _sign(
     author = hand.organization(at.organization_key, None)
     own = steps.own_card(hand, author.signer.public, code.addresses)
     if own.transport_key == code.host_key:
-        raise ConfigError("this node has made the code itself. Give it to the organization that you invite")
+        raise ConfigError(
+            "This code was created by your own node. Send it to the organization that you want to invite."
+        )
     request = Request(Introduction.of(own, author.signer, context), edition=NEWEST)
     compared = None
     if code.founder:
         steps.tell(
-            at, "Keep this command running. When all founders have come, it shows a fingerprint to compare."
+            at,
+            "Keep this command running. Once all founding members have connected, it will show a"
+            " fingerprint to compare.",
         )
         compared = _shown_fingerprint(at, visit.until(_GATHERED, request).founders, own)
     else:
@@ -142,7 +155,7 @@ def _sign(
     if not at.as_json:
         _say_offer(Console(), inviter, file, draft)
     warn(newly_shared(hand, file), strict=False)
-    question = "do you sign these members and rules"
+    question = "do you want to sign this member list and these rules"
     try:
         if compared is None:
             steps.require_compared(at, own, inviter, expected_key, question)
@@ -158,8 +171,8 @@ def _shown_fingerprint(at: SigningOptions, founders: Founders, own: Card) -> byt
     """A newcomer that reads the fingerprint aloud confirms its own key. So a list without that key is never shown."""
     if own.entry().member() not in founders.members:
         raise ConfigError(
-            f"the inviter's list of founders lacks {own.member} with your key, so nothing was signed. Tell the"
-            " inviter: somebody may have swapped the code"
+            "Nothing was signed, because the inviter's list of founding members does not include"
+            f" {own.member} with your key. Tell the inviter that someone may have replaced the code."
         )
     return steps.show_founders(at, founders.members)
 
@@ -169,7 +182,7 @@ def _signed_request(request: Request, file: CoalitionFile, author: Author, own: 
     file = sign_draft(file, author, own, now())
     newest, certificate = file.newest, certificate_for(file.records, own.node, own.node_key)
     if newest is None or certificate is None:
-        raise ConfigError("the draft was not signed")
+        raise ConfigError("The draft was not signed.")
     signature = next(entry.value for entry in newest.signatures if entry.key == author.signer.key_id)
     return Request(request.newcomer, signature, certificate.encoded())
 
@@ -180,7 +193,7 @@ def _checked(
     """The inviter's card, file and draft. They must fit the code, and admit this organization as its card says."""
     file = parse_coalition(offer.file, "the inviter's file") if offer else None
     if offer is None or file is None or file.draft is None:
-        raise ConfigError("the inviter has sent no draft")
+        raise ConfigError("The inviter did not send a draft.")
     draft, body = file.draft, epoch_of(file.draft)
     inviter = offer.inviter.proven(context + draft.id)
     key = inviter.organization_key
@@ -196,27 +209,29 @@ def _checked(
         are_compared = founders_fingerprint(body.members) == compared
     is_pinned = any(pin.startswith(code.fingerprint) for pin in pins)
     problems = {
-        "it has other founders than those whose keys you compare": not are_compared,
-        "the code is for a new coalition, and this coalition exists": code.founder and file.epochs,
-        "it does not fit the fingerprint in the code": not is_pinned,
-        f"{inviter.member} has not drafted it": not is_author or key not in keys,
-        f"{inviter.member} is no member with its key": file.epochs
+        "its founding members differ from those whose keys you are comparing": not are_compared,
+        "the code is for a new coalition, but this coalition already exists": code.founder and file.epochs,
+        "it does not match the fingerprint in the code": not is_pinned,
+        f"it was not drafted by {inviter.member}": not is_author or key not in keys,
+        f"{inviter.member} is not a member with the key it presented": file.epochs
         and key not in file.keys_of(inviter.member),
-        f"it does not admit {own.member} as on its card": own.entry().member() not in body.members,
-        f"{own.member} is a member already": own.member in file.in_force,
+        f"it does not list {own.member} with the details from your card": own.entry().member()
+        not in body.members,
+        f"{own.member} is already a member": own.member in file.in_force,
         "some of its rules are missing": bodies_missing(file, draft),
-        "it needs another version of Comity": not any(engine in ENGINES for engine in body.engines),
+        "it requires a different version of Comity": not any(engine in ENGINES for engine in body.engines),
     }
     if problem := next((text for text, holds in problems.items() if holds), ""):
-        raise ConfigError(f"the inviter's draft was not signed, because {problem}")
+        raise ConfigError(f"The inviter's draft was not signed, because {problem}.")
     return inviter, replace(file, name=body.coalition_name), draft
 
 
 def _say_offer(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRecord) -> None:
     out.print(
-        f"{inviter.member} invites you to {'the' if file.epochs else 'found the'} coalition {file.name}."
+        f"{inviter.member} has invited you to {'join' if file.epochs else 'create'} the coalition"
+        f" {file.name}."
     )
-    out.print("Members, by their organization keys:")
+    out.print("Members and their organization keys:")
     out.print(*(steps.key_line(member.id, key) for member in epoch_of(draft).members for key in member.keys))
     say_governance(out, governance_of(file, draft), full=True)
     if any(policy.tables for policy in policies_of(file, draft).values()):
@@ -273,7 +288,15 @@ class _Visit:
                     raise _unreachable_error(exc) from exc
                 if not is_warned:
                     or_file = _OR_FILE if request.signature else ""
-                    warn([f"{_unreachable_error(exc).message}. Trying again{or_file}"], strict=False)
+                    warn(
+                        [
+                            (
+                                f"The connection failed and will be retried.{or_file}"
+                                f" {_unreachable_error(exc).message}"
+                            )
+                        ],
+                        strict=False,
+                    )
                 is_warned = True
                 shown.told("Waiting for the inviter's node")
                 await trio.sleep(min((trio.current_time() - began) / 10 + 0.1, PAUSE_S_MAX))
@@ -287,32 +310,41 @@ class _Visit:
             case "withdrawn" if self.code.founder:
                 raise Refused(
                     "invitation_withdrawn",
-                    "the invitation has ended: a founder has declined or is missing, or the inviter has withdrawn it."
-                    " You have not joined",
+                    "You have not joined, because the invitation was canceled. A founding member declined"
+                    " or did not respond, or the inviter withdrew the invitation.",
                     hint=_NEW,
                 )
             case "waiting" | "proposed":
-                return f"the signatures of {', '.join(answer.missing)}" if answer.missing else "the inviter"
+                return f"signatures from {', '.join(answer.missing)}" if answer.missing else "the inviter"
             case "used":
-                hint = "if you have not used it, tell the inviter: somebody else has the code"
-                raise Refused("invitation_used", "the code is used already, and works only once", hint=hint)
+                hint = "If you did not use it, someone else has the code. Notify the inviter."
+                raise Refused(
+                    "invitation_used",
+                    "This code has already been used. Each code works only once.",
+                    hint=hint,
+                )
             case "withdrawn":
                 message = (
-                    "the inviter has withdrawn the invitation, or its proposal has ended. You have not joined"
+                    "You have not joined, because the inviter withdrew the invitation or the proposal to"
+                    " admit you was closed."
                 )
                 raise Refused("invitation_withdrawn", message, hint=_NEW)
             case "expired":
                 raise _expired_error(self.code)
             case _:
                 raise ConfigError(
-                    "the inviter's node does not understand this one. Install the same version of Comity on both"
+                    "The inviter's node is not compatible with yours. Install the same version of Comity on"
+                    " both nodes."
                 )
 
 
 def _unreachable_error(exc: VisitError) -> Refused:
     reason = {
-        Fault.OTHER_KEY: "another node than the inviter's answers at the address in the code",
-        Fault.TURNED_AWAY: "the code is not known there: the invitation has ended, or the inviter's node is offline",
-    }.get(exc.fault, "the inviter's node cannot be reached")
-    hint = "repeat the command when the inviter's node runs, or ask for a new code"
-    return Refused("invitation_unreachable", f"{reason} ({exc})", hint=hint)
+        Fault.OTHER_KEY: "The node at the address in the code is not the inviter's node",
+        Fault.TURNED_AWAY: (
+            "The code was not recognized. Either the invitation is no longer open or the inviter's node is"
+            " offline"
+        ),
+    }.get(exc.fault, "Could not connect to the inviter's node")
+    hint = "Run the command again when the inviter's node is running, or ask for a new code."
+    return Refused("invitation_unreachable", f"{reason}: {exc}", hint=hint)

@@ -23,14 +23,16 @@ def proposed_tables(
 ) -> tuple[str, list[str]]:
     """Check the options and samples. Return the tables in TOML, and sentences on the guesses in them."""
     if not samples and (persons or approval or encoding):
-        raise ConfigError("--person, --approval and --encoding describe a table: add --table FILE")
+        raise ConfigError("--person, --approval, and --encoding apply only to tables. Add --table FILE.")
     if approval and not has_form(approval, ClassName):
-        raise ConfigError("--approval: name a class of authority, such as data-protection-officer")
+        raise ConfigError("--approval must be an authority class, such as data-protection-officer.")
     files = dict(map(_name_and_file, samples))
     if len(files) < len(samples):
-        raise ConfigError("two samples have the same name: name each table, as in --table visits=FILE")
+        raise ConfigError(
+            "Two samples have the same table name. Give each table a unique name, as in --table visits=FILE."
+        )
     if len(persons) not in (0, 1, len(files)):
-        raise ConfigError("give --person once for all tables, or once for each --table, in their order")
+        raise ConfigError("Pass --person either once for all tables, or once per --table in the same order.")
     text, notes = "", list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
         table, assumed = _propose_from_sample(name, path, person, encoding)
@@ -38,17 +40,23 @@ def proposed_tables(
         text += _in_toml(name, table, approval)
         if not person:
             guess = (
-                f"{named(table.person)} identifies a person" if table.person else "each row is another person"
+                f"{named(table.person)} identifies a person"
+                if table.person
+                else "every row represents a different person"
             )
-            notes.append(f"{name}: Comity guessed that {guess}. If not, invite again with --person COLUMN.")
+            notes.append(
+                f"{name}: Comity assumed that {guess}. If this is incorrect, create a new invitation with"
+                " --person COLUMN."
+            )
         if table.left_out:
             columns = ", ".join(f"{named(column)} ({reason})" for column, reason in table.left_out.items())
-            notes.append(f"{name}: the terms leave out {columns}.")
+            notes.append(f"{name}: The table definition omits {columns}.")
         if table.unlisted:
             notes.append(
-                f"{name}: the codes of {', '.join(map(named, table.unlisted))} are not listed, and so not checked:"
-                f" fewer than {LEAST_GROUP} persons of the sample share one of the codes."
-                " Agree on the codes with all sites, or list them in the terms."
+                f"{name}: The allowed values for {', '.join(map(named, table.unlisted))} were not added to"
+                " the table definition and will not be validated, because at least one value is shared by"
+                f" fewer than {LEAST_GROUP} people in the sample. Agree on the values with all sites, or"
+                " list them in the table definition."
             )
     return text, notes
 
@@ -59,8 +67,8 @@ def _name_and_file(sample: str) -> tuple[str, Path]:
         name, file = re.sub("[ -]+", "_", Path(sample).name.partition(".")[0].lower()), sample
     if not has_form(name, Code):
         raise ConfigError(
-            f"--table {sample}: a table's name begins with a letter, and has only a to z, digits and underscores."
-            " Name it, as in --table visits=FILE"
+            f"--table {sample}: A table name must start with a letter and contain only lowercase letters (a"
+            " to z), digits, and underscores. Set the name explicitly, as in --table visits=FILE."
         )
     return name, Path(file).expanduser()
 
@@ -73,7 +81,7 @@ def _propose_from_sample(
         from comity.steps.pooling.proposed_terms import propose_table
     except ModuleNotFoundError as exc:
         raise ConfigError(
-            f"--table needs {exc.name}: install Comity with its extras `tables` and `duckdb`"
+            f"--table requires the {exc.name} package. Install Comity with the `tables` and `duckdb` extras."
         ) from exc
     sample = read_offered(path, encoding)
     try:
@@ -84,8 +92,8 @@ def _propose_from_sample(
         raise ConfigError(f"{path}: {exc}") from exc
     if not table.keys | table.measures:
         raise ConfigError(
-            f"{path}: no column can be a key or a measure. Give a sample with more rows, or write [[tables]]"
-            f" for --policy"
+            f"{path}: None of the columns can be used as a key or a measure. Provide a sample with more"
+            " rows, or define [[tables]] in a policy file and pass it with --policy."
         )
     return table, assumed_encoding(sample)
 
@@ -96,7 +104,7 @@ def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
     settings = {"name": name, "person": table.person, "approval": approval}
     lines = [
         "",
-        "# Proposed from a sample. Questions group and filter by keys, and sum measures.",
+        "# Generated from a sample. Pooled queries can group and filter by keys, and sum measures.",
         "[[tables]]",
     ]
     lines += (f"{key} = {quote(value)}" for key, value in settings.items() if value)
