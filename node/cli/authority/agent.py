@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.authority.credential import RequestsOption, RowsOption
+from comity.node.cli.authority.credential import RequestsOption, RowsOption, state_label
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
     from comity.node.signing.agents import Narrowing, Owner
     from comity.protocol.writing.envelope import SignedRecord
 
-app = new_app("agent", "See the requests of agents, and suspend, resume or narrow them.")
+app = new_app("agent", "Monitor agents' requests, and suspend, resume, or restrict agents.")
 
-NameArgument = Annotated[str, argument("NAME", "The agent, such as agent/a1, or the end of its name.")]
+NameArgument = Annotated[
+    str, argument("NAME", "The agent's name, such as agent/a1, or just the last part, such as a1.")
+]
 KeyOption = Annotated[
-    Path | None, option("FILE", "The delegator's own private key. Default: the organization's key.", "--key")
+    Path | None,
+    option("FILE", "Sign with the delegator's private key instead of the organization key.", "--key"),
 ]
 Several = list[str] | None
 WaitOption = Annotated[
@@ -36,7 +39,8 @@ WaitOption = Annotated[
     number(
         0,
         3_600,
-        "Wait at most this long until all members have acknowledged it. Status 1 if a quorum has not by then.",
+        "Maximum time to wait for all members to acknowledge the change. Exits with status 1 if a quorum"
+        " has not acknowledged it by then.",
         metavar="SECONDS",
     ),
 ]
@@ -54,7 +58,7 @@ def _name(subject: str, member: str) -> str:
 
 @command(app, "list", "comity agent list", "comity agent list --json")
 def list_agents(at: CommonOptions) -> None:
-    """List the agents of all coalitions: the delegator of each, and whether it may work."""
+    """List the agents in all coalitions, with their status and who delegated to them."""
     own = at.hand().config().member
 
     def cells(row: Any) -> Sequence[object]:
@@ -64,15 +68,17 @@ def list_agents(at: CommonOptions) -> None:
         today = row["requests_today"] if row["member"] == own else "-"
         return _name(row["agent"], own), _state(newest), by, minute(newest["not_after"]), today
 
-    columns = ("AGENT", "STATE", "DELEGATED BY", "UNTIL", "REQUESTS TODAY")
-    show_rows(_client(at).agents(), at.as_json, columns, cells, "No agent has a credential.")
+    columns = ("AGENT", "STATUS", "DELEGATED BY", "EXPIRES", "REQUESTS TODAY")
+    show_rows(_client(at).agents(), at.as_json, columns, cells, "No agents have credentials.")
 
 
 def _state(row: AgentCredential) -> str:
     # A node of an earlier release does not say whether a credential waits.
     if row["state"] == "in force" and row.get("unconfirmed"):
-        return "waits for node restore --confirm"
-    return f"suspended until {minute(row['suspended_until'])}" if row["suspended_until"] else row["state"]
+        return "waiting for node restore --confirm"
+    if row["suspended_until"]:
+        return f"suspended until {minute(row['suspended_until'])}"
+    return state_label(row["state"])
 
 
 @command(
@@ -81,42 +87,47 @@ def _state(row: AgentCredential) -> str:
 def show_agent(
     at: CommonOptions,
     name: NameArgument,
-    since: Annotated[str, option("TIME", "Only requests from this time on, in UTC: 2026-01-31.")] = "",
-    before: Annotated[
-        str, option("REQUEST", "Only requests before this one. The previous page names it.")
+    since: Annotated[
+        str, option("TIME", "Only show requests at or after this time (UTC), such as 2026-01-31.")
     ] = "",
-    limit: Annotated[int, number(1, 1_000, "The maximum number of requests on one page.")] = 50,
+    before: Annotated[
+        str,
+        option(
+            "REQUEST", "Only show requests older than this one. Use the ID printed with the previous page."
+        ),
+    ] = "",
+    limit: Annotated[int, number(1, 1_000, "Maximum number of requests per page.")] = 50,
 ) -> None:
-    """Show an agent's delegations, and everything that it has requested, received and materialized."""
+    """Show an agent's delegations and everything it has requested, received, and materialized."""
     agent = _client(at).agent(name, before, seconds_of("--since", since), limit)
     show(agent, at.as_json, lambda out: _say_agent(out, agent, at.hand().config().member))
 
 
 def _say_agent(out: Console, agent: AgentDetails, own: str) -> None:
-    out.print(f"{agent['agent']}: {agent['state']}")
+    out.print(f"{agent['agent']}: {state_label(agent['state'])}")
     for row in agent["credentials"]:
-        by = ", under ".join(_name(name, own) for name in row["delegators"]) or row["member"]
+        by = ", on behalf of ".join(_name(name, own) for name in row["delegators"]) or row["member"]
         out.print(
             f"  {short(row['credential'])} in {row['coalition_name']}: {_state(row)}; delegated by {by}"
         )
         out.print(f"    {_bounds_in_words(row)}")
     if agent["member"] != own:
-        out.print("Only its own node knows its queries.")
+        out.print("This agent belongs to a partner, so its queries are recorded only on the partner's node.")
     elif not agent["calls"]:
-        out.print("It has called no tool.")
+        out.print("This agent has not made any tool calls.")
     else:
-        out.print(f"Calls, the newest first. Today, {counted(agent['requests_today'], 'request')} counted:")
+        out.print(f"Tool calls, newest first ({counted(agent['requests_today'], 'request')} counted today):")
     for call in agent["calls"]:
         out.print(f"  {when(call['at'])} {call['tool']}: {_call_outcome(call)} ({call['request']})")
         for argument_name, value in call["arguments"].items():
             for place, line in enumerate(str(value).splitlines()):
                 out.print(f"    {'' if place else argument_name:8}| {line}")
         if call["tables"]:
-            out.print(f"    opened  | {', '.join(call['tables'])}")
+            out.print(f"    tables  | {', '.join(call['tables'])}")
     if agent["next"]:
-        out.print(f"Older calls are left out. For the next page: --before {agent['next']}")
+        out.print(f"Older calls are not shown. For the next page, use --before {agent['next']}")
     if agent["intents"]:
-        out.print(f"Its other intents. `comity intent list --person {agent['agent']}` has all:")
+        out.print(f"Other intents (for the full list, run `comity intent list --person {agent['agent']}`):")
     for intent in agent["intents"]:
         assets = ", ".join(output["asset"] for output in intent["assets"])
         out.print(f"  {when(intent['at'])} {assets}: {intent['standing']} ({short(intent['intent'])})")
@@ -127,21 +138,22 @@ def _bounds_in_words(row: AgentCredential) -> str:
         ", ".join(pattern.removeprefix(f"{row['member']}/") for pattern in patterns) or "nothing"
         for patterns in (row["reads"], row["makes"])
     )
-    limits = [(row["requests_max"], "request", "a day"), (row["rows_max"], "row", "an answer")]
+    limits = [(row["requests_max"], "request", "per day"), (row["rows_max"], "row", "per result")]
     purposes = ", ".join(row["purposes"]) or "any purpose"
     return (
-        f"reads {reads}; makes {makes}; as {', '.join(row['classes'])}, for {purposes},"
-        f" in {', '.join(row['realms'])}, until {minute(row['not_after'])}"
-        + "".join(f"; {counted(most, noun)} {per}" for most, noun, per in limits if most)
-    )
+        f"can read {reads}; can materialize {makes}; acting as {', '.join(row['classes'])}, for"
+        f" {purposes}, in {', '.join(row['realms'])}, until {minute(row['not_after'])}"
+    ) + "".join(f"; {counted(most, noun)} {per}" for most, noun, per in limits if most)
 
 
 def _call_outcome(call: AgentCall) -> str:
     if call["code"]:
         return f"{call['outcome']}, {call['code']}" + (f": {call['detail']}" if call["detail"] else "")
     if call["version"]:
-        return f"{call['outcome']}, made version {short(call['version'])} of {counted(call['rows'], 'row')}"
-    return call["outcome"] + (f", got {counted(call['rows'], 'row')}" if call["rows"] else "")
+        return (
+            f"{call['outcome']}, created version {short(call['version'])} with {counted(call['rows'], 'row')}"
+        )
+    return call["outcome"] + (f", returned {counted(call['rows'], 'row')}" if call["rows"] else "")
 
 
 def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
@@ -151,7 +163,7 @@ def _credentials(at: SigningOptions, name: str) -> list[AgentCredential]:
     agents = [client.agent(name, limit=1)] if name else client.agents()
     if name and agents[0]["member"] != own:
         raise ConfigError(
-            f"{agents[0]['agent']} belongs to a partner, and only its organization can suspend or narrow it"
+            f"{agents[0]['agent']} belongs to a partner. Only that organization can suspend or restrict it."
         )
     meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
     rows = (row for agent in agents if agent["member"] == own for row in agent["credentials"])
@@ -182,24 +194,30 @@ def suspend(
     at: SigningOptions,
     name: NameArgument = "",
     every: Annotated[
-        bool, flag("--all", "All agents of the organization; with --key, all below that key.")
+        bool,
+        flag(
+            "--all",
+            "Suspend all of your organization's agents. With --key, suspend all agents whose authority was"
+            " delegated from that key.",
+        ),
     ] = False,
-    until: Annotated[str, option("TIME", "The time at which the suspension ends, in UTC.")] = "",
+    until: Annotated[str, option("TIME", "Time (UTC) at which the suspension expires.")] = "",
     key: KeyOption = None,
     wait: WaitOption = 10,
 ) -> None:
-    """Suspend an agent in all coalitions, and say which members have acknowledged it.
+    """Suspend an agent in all coalitions and report which members have acknowledged the suspension.
 
-    Its own node refuses it at once, and discards the results of its running work. Every other member does so as soon
-    as it has the suspension. The agents to which it has delegated are suspended with it.
+    The agent's own node immediately rejects its requests and discards the results of any work in progress.
+    Other members do the same as soon as they receive the suspension. Any agents it has delegated to are also
+    suspended.
     """
     from comity.node.signing.hand import now
 
     if bool(name) == every:
-        raise ConfigError("name one agent, or give --all")
+        raise ConfigError("Specify either one agent or --all.")
     ends = seconds_of("--until", until)
     if until and ends <= now():
-        raise ConfigError(f"--until {until} has passed: it is {when(now())} now")
+        raise ConfigError(f"--until {until} is in the past. The current time is {when(now())}.")
     owner = _owner(at, key)
     # An agent that is suspended only through its delegator would go on when that suspension ends.
     rows = [
@@ -220,16 +238,25 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         name: NameArgument,
         key: KeyOption = None,
         read: Annotated[
-            Several, option("PATTERN", "It may query only these assets. May be repeated.")
+            Several,
+            option(
+                "PATTERN", "Only allow the agent to query assets that match this pattern. Can be repeated."
+            ),
         ] = None,
         asset: Annotated[
-            Several, option("PATTERN", "It may materialize only these assets. May be repeated.")
+            Several,
+            option(
+                "PATTERN",
+                "Only allow the agent to materialize assets that match this pattern. Can be repeated.",
+            ),
         ] = None,
-        read_only: Annotated[bool, flag("--read-only", "It may materialize nothing.")] = False,
+        read_only: Annotated[
+            bool, flag("--read-only", "Do not allow the agent to materialize any assets.")
+        ] = False,
         purpose: Annotated[
-            Several, option("NAME", "It may work only for this purpose. May be repeated.")
+            Several, option("NAME", "Only allow the agent to work for this purpose. Can be repeated.")
         ] = None,
-        days: Annotated[int, number(0, 3_650, "The maximum number of days until the delegation ends.")] = 0,
+        days: Annotated[int, number(0, 3_650, "Maximum number of days until the delegation expires.")] = 0,
         requests_per_day: RequestsOption = 0,
         rows_per_answer: RowsOption = 0,
         wait: WaitOption = 10,
@@ -241,7 +268,8 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         )
         if verb == "narrow" and narrowing == Narrowing():
             raise ConfigError(
-                "say what to narrow: --read, --asset, --read-only, --purpose, --days, or a limit"
+                "Specify at least one restriction: --read, --asset, --read-only, --purpose, --days,"
+                " --requests-per-day, or --rows-per-answer."
             )
         _reissue(at, name, key, narrowing, wait, is_suspended=verb == "resume")
 
@@ -251,15 +279,17 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
 
 _add_reissuing_command(
     "resume",
-    "Let a suspended agent work again, in all coalitions: as before, or narrowed by the options.\n\n"
-    "It gets a new credential from the same delegator, which `comity mcp` finds by itself.",
+    "Resume a suspended agent in all coalitions, optionally with reduced permissions.\n\nThe agent is"
+    " issued a new credential from the same delegator, which `comity mcp` picks up automatically. It keeps"
+    " its previous permissions unless you restrict them with the options below.",
     "comity agent resume agent/a1 --key me.pem",
     "comity agent resume a1 --key me.pem --read-only",
 )
 _add_reissuing_command(
     "narrow",
-    "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\nIts credential is"
-    " suspended, and it gets a narrower one from the same delegator. The results of running work are discarded.",
+    "Reduce an agent's permissions in all coalitions and report which members have acknowledged the"
+    " change.\n\nThe agent's current credential is suspended and replaced by a more restrictive one from"
+    " the same delegator. The results of any work in progress are discarded.",
     "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
     "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --rows-per-answer 20",
 )
@@ -273,15 +303,16 @@ def _reissue(
     chosen = [row for row in rows if row["current"] and row["state"] in states]
     if not chosen:
         other = "narrow" if is_suspended else "resume"
-        state = "not suspended" if is_suspended else "without a credential in force"
+        state = "is not suspended" if is_suspended else "has no active credential"
         raise ConfigError(
-            f"{name} is {state}: `comity agent show {name}` says more; perhaps you mean `comity agent {other}`"
+            f"{name} {state}. Did you mean `comity agent {other}`? To check its status, run:",
+            command=f"comity agent show {name}",
         )
     issued = owner.continuing(chosen, narrowing)
     # A suspension with an end would let the wider credential come back.
     old = [row for row in rows if _is_usable(row) and (not is_suspended or row["suspended_until"])]
     signed = [*(owner.suspension(row, reason="replaced") for row in old), *issued]
-    _publish(at, "Resumed" if is_suspended else "Narrowed", chosen, signed, wait)
+    _publish(at, "Resumed" if is_suspended else "Restricted", chosen, signed, wait)
 
 
 def _publish(
@@ -307,8 +338,10 @@ def _publish(
     show_lines(
         {"agents": agents, "suspensions": reached, "credentials": issued},
         at.as_json,
-        f"{verb}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now.",
-        *(f"  in {row['coalition_name']} it now {_bounds_in_words(row)}" for row in issued),
+        f"{verb}: {', '.join(agents)}"
+        if agents
+        else "Nothing was suspended, because no active agents match.",
+        *(f"  New permissions in {row['coalition_name']}: {_bounds_in_words(row)}" for row in issued),
         *(f"  {line}" for line in dict.fromkeys(map(_acknowledgement_line, reached))),
     )
     if wait and not all(row["effective"] for row in reached):
@@ -316,10 +349,10 @@ def _publish(
 
 
 def _acknowledgement_line(row: Any) -> str:
-    opening = f"in {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'nobody'}"
+    opening = f"In {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'no members'}"
     if not row["missing"]:
-        return f"{opening}: all members"
-    opening += f"; not yet by {', '.join(row['missing'])}"
+        return f"{opening} (all members)."
+    opening += f"; waiting for {', '.join(row['missing'])}"
     if row["effective"]:
-        return f"{opening}: a quorum has it"
-    return f"{opening}: no quorum has it yet, but this node refuses the agent already"
+        return f"{opening}. A quorum has acknowledged the change."
+    return f"{opening}. A quorum has not acknowledged the change yet, but this node already enforces it."

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
@@ -40,58 +40,78 @@ class Action(StrEnum):
     OBSERVE = "observe"
 
 
-app = new_app("credential", "Issue, list and revoke the authority of people, agents and code locations.")
+app = new_app("credential", "Issue, list, and revoke credentials for people, agents, and code locations.")
+
+_STATE_LABELS: Final = {"in force": "active", "not yet": "not yet valid"}
+"""Display labels for credential states. JSON output uses the keys."""
 
 UnderOption = Annotated[
-    str, option("CREDENTIAL", "The delegator's credential: its file, or its id at the node.", "--under")
+    str,
+    option(
+        "CREDENTIAL",
+        "The delegator's credential, as a file path or the ID of a credential stored on the node.",
+        "--under",
+    ),
 ]
 HolderKeyOption = Annotated[
-    Path | None, option("FILE", "The delegator's own private key. Goes with --under.", "--key")
+    Path | None, option("FILE", "The delegator's private key. Use together with --under.", "--key")
 ]
 
 
 LifeOption = Annotated[
     int | None,
     number(
-        1, 3_650, "Days for which it is valid. Default: 90, or with --node-key as long as the certificate."
+        1,
+        3_650,
+        "Number of days until the credential expires. Defaults to 90 or, with --node-key, to the lifetime"
+        " of the node's certificate.",
     ),
 ]
 ClassesOption = Annotated[
     list[str],
     option(
-        "CLASS", "A class of the taxonomy. `comity coalition show` lists them. May be repeated.", "--class"
+        "CLASS",
+        "An authority class from the taxonomy. Run `comity coalition show` to list the classes. Can be"
+        " repeated.",
+        "--class",
     ),
 ]
 PublicOption = Annotated[
-    Path | None, option("FILE", "The file with the subject's public key, as `comity key new` writes it.")
+    Path | None, option("FILE", "The subject's public key file, created by `comity key new`.")
 ]
 ActionsOption = Annotated[
     list[Action] | None,
-    typer.Option(help="An action that the credential allows. Default: materialize. May be repeated."),
+    typer.Option(help="An action that the credential allows. Defaults to materialize. Can be repeated."),
 ]
 AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "The assets: `released`, `drafts/**`, `*/pooled`. Without it, all assets of the organization. With "
-        "--action approve these are the assets of the intents that may be approved; name partners' assets "
-        "with their member or `*`. May be repeated.",
+        "Assets that the credential covers, such as `released`, `drafts/**`, or `*/pooled`. Defaults to all"
+        " of your organization's assets. With --action approve, the holder can approve intents for these"
+        " assets. To include partners' assets, prefix the pattern with the partner's domain or `*`. Can be"
+        " repeated.",
     ),
 ]
 PurposesOption = Annotated[
     list[str] | None,
-    option("NAME", "A purpose that the credential is for; without it, any. May be repeated."),
+    option(
+        "NAME", "Limit the credential to this purpose. By default, any purpose is allowed. Can be repeated."
+    ),
 ]
 RealmsOption = Annotated[
-    list[str] | None, option("REALM", "The environment: production, or preview/NAME. May be repeated.")
+    list[str] | None,
+    option(
+        "REALM", "Environment in which the credential is valid: production or preview/NAME. Can be repeated."
+    ),
 ]
 WaitOption = Annotated[
     int,
     number(
         0,
         3_600,
-        "Wait at most this long until a quorum of members has acknowledged the revocation. Status 1 if it "
-        "has not by then.",
+        "Maximum time to wait for a quorum of members to acknowledge the revocation. Exits with status 1 on"
+        " timeout.",
         metavar="SECONDS",
     ),
 ]
@@ -99,8 +119,8 @@ ReadsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "Assets that an agent may query through `comity mcp`. It then materializes only those of --asset. May be"
-        " repeated.",
+        "Assets that an agent can query through `comity mcp`. With this option, the agent can materialize"
+        " only the assets specified with --asset. Can be repeated.",
     ),
 ]
 RequestsOption = Annotated[
@@ -108,14 +128,27 @@ RequestsOption = Annotated[
     number(
         0,
         1_000_000_000,
-        "The maximum number of queries a day through `comity mcp`, including those of its delegates.",
+        "Maximum number of queries per day through `comity mcp`, including queries by the agent's delegates.",
     ),
 ]
 RowsOption = Annotated[
-    int, number(0, 10_000, "The maximum number of rows in one answer through `comity mcp`.")
+    int, number(0, 10_000, "Maximum number of rows per query result through `comity mcp`.")
 ]
 PreviousOption = Annotated[
-    str, option("CREDENTIAL", "The credential of the same subject that the new one continues.")
+    str, option("CREDENTIAL", "An earlier credential for the same subject that the new credential replaces.")
+]
+NodeKeyOption = Annotated[
+    bool,
+    flag(
+        "--node-key",
+        "Issue the credential to the node's own key, for runs that are not signed by a person or agent.",
+    ),
+]
+RevokedArgument = Annotated[
+    str, argument("CREDENTIAL", "The credential or node certificate to revoke, as a file path or ID.")
+]
+ReasonOption = Annotated[
+    str, option("CODE", "A reason code consisting of lowercase letters, digits, and underscores.")
 ]
 
 
@@ -133,12 +166,10 @@ def issue(
     subject: Annotated[
         str, option("NAME", "The subject's name, such as operator/7f3a. Do not use a person's real name.")
     ],
-    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="The kind of subject.")],
+    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="The type of subject.")],
     authority_class: ClassesOption,
     public: PublicOption = None,
-    node_key: Annotated[
-        bool, flag("--node-key", "Issue it to the node's own key, for runs without a signer.")
-    ] = False,
+    node_key: NodeKeyOption = False,
     action: ActionsOption = None,
     asset: AssetsOption = None,
     read: ReadsOption = None,
@@ -148,22 +179,25 @@ def issue(
     realm: RealmsOption = None,
     days: LifeOption = None,
     delegations: Annotated[
-        int, number(0, 7, "The number of further delegations that are allowed below it.")
+        int, number(0, 7, "Number of additional levels of delegation to allow below this credential.")
     ] = 0,
     previous: PreviousOption = "",
     under: UnderOption = "",
     key: HolderKeyOption = None,
     out: OutOption = None,
     publish: Annotated[
-        bool, flag("--publish", "With --out, publish it through the local node, too.")
+        bool, flag("--publish", "With --out, also publish the credential through the local node.")
     ] = False,
     strict: StrictOption = False,
 ) -> None:
-    """Issue a credential, signed by the organization's key; or delegate one with --under and the delegator's own key.
+    """Issue a credential signed with the organization key, or delegate an existing credential.
 
-    A delegated credential can only narrow the delegator's: its classes, actions, assets, purposes, environments and
-    time. The credential is published through the local node, or written to a file with --out. A class, purpose or
-    asset that nobody has published has no effect, and you are warned.
+    To delegate, pass the delegator's credential with --under and their private key with --key. A delegated
+    credential cannot exceed the delegator's classes, actions, assets, purposes, environments, or validity
+    period.
+
+    The credential is published through the local node unless you write it to a file with --out. Classes,
+    purposes, and assets that have not been published have no effect and produce a warning.
     """
     from comity.node.signing.credentials import CredentialOptions, sign_credential, wider_than_before
 
@@ -211,8 +245,8 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
         warnings += known.asset_warnings(source_of(pattern) or pattern for pattern in body.assets)
     if "approve" in body.actions and not named:
         warnings.append(
-            f"it approves only intents for {', '.join(body.assets)}: to approve partners' intents, name their assets "
-            "with --asset, e.g. '*/pooled'"
+            f"This credential can only approve intents for {', '.join(body.assets)}. To approve partners'"
+            " intents, specify their assets with --asset, such as '*/pooled'."
         )
     return warnings
 
@@ -222,19 +256,19 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
 
     named = [f"extracts of {source_of(asset)}" if source_of(asset) else asset for asset in body.assets]
     console.print(f"Credential {record.id.hex()}")
-    console.print(f"  {body.subject} may {', '.join(body.actions)} {', '.join(named)}")
+    console.print(f"  {body.subject} can {', '.join(body.actions)} {', '.join(named)}")
     purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
     console.print(
-        f"  as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)}, until {when(body.not_after)}"
+        f"  acting as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)}, until {when(body.not_after)}"
     )
     if "file" in done:
-        console.print(f"  written to {done['file']}")
+        console.print(f"  Saved to {done['file']}")
     if done["published"]:
-        console.print("  published: every member learns of it")
+        console.print("  Published. All members will receive it.")
     if body.subject_kind == "automation" and "production" in body.realms:
-        console.print("  runs without a ticket use it, if it is issued to the node's own key")
+        console.print("  If it was issued to the node's own key, runs without a launch ticket will use it.")
     elif body.subject_kind == "automation":
-        console.print("  only runs that name it use it; runs in production use other credentials")
+        console.print("  It is used only by runs that specify it. Production runs use other credentials.")
 
 
 @command(
@@ -245,15 +279,16 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
     in_each=True,
 )
 def list_credentials(at: ListOptions) -> None:
-    """List the credentials that the local node holds: the subject, what it may do, and whether it is in force.
+    """List the credentials stored on the local node, with their subjects, permissions, and status.
 
-    A credential is `replaced` if a newer one continues it. It stays usable until it ends or is revoked. A credential
-    is `void` if the organization has dropped the key that signed it.
+    A credential is `replaced` if a newer one has been issued as its successor, but it remains usable until it
+    expires or is revoked. A credential is `void` if the organization has removed the key that signed it.
     """
+    states_by_label = {label: state for state, label in _STATE_LABELS.items()}
     show_listed(
-        page_of(at, "credentials"),
+        page_of(replace(at, outcome=states_by_label.get(at.outcome, at.outcome)), "credentials"),
         at,
-        ("SUBJECT", "CLASSES", "STATE", "UNTIL", "KIND", "ACTIONS", "CREDENTIAL"),
+        ("SUBJECT", "CLASSES", "STATUS", "EXPIRES", "KIND", "ACTIONS", "CREDENTIAL"),
         lambda credential: (
             credential["subject"],
             " ".join(credential["classes"]),
@@ -263,16 +298,21 @@ def list_credentials(at: ListOptions) -> None:
             " ".join(credential["actions"]),
             short(credential["credential"]),
         ),
-        "No credentials.",
+        "No credentials found.",
     )
 
 
+def state_label(state: str) -> str:
+    """Return the display label for a credential state."""
+    return _STATE_LABELS.get(state, state)
+
+
 def _state_of(row: CredentialEntry) -> str:
-    state: str = row["state"]
+    state = state_label(row["state"])
     if row["replaced_at"]:
-        since = f"replaced since {when(row['replaced_at'])}"
+        since = f"replaced at {when(row['replaced_at'])}"
         state = since if state == "replaced" else f"{state}, {since}"
-    return f"{state}, no class {' '.join(row['classes_unknown'])}" if row["classes_unknown"] else state
+    return f"{state}, unknown class {' '.join(row['classes_unknown'])}" if row["classes_unknown"] else state
 
 
 @command(
@@ -284,26 +324,24 @@ def _state_of(row: CredentialEntry) -> str:
 )
 def revoke(
     at: SigningOptions,
-    credential: Annotated[
-        str, argument("CREDENTIAL", "The credential, or the certificate of a node: its file, or its id.")
-    ],
-    reason: Annotated[
-        str, option("CODE", "The reason, as a code: lower-case letters, digits and underscores.")
-    ] = "withdrawn",
+    credential: RevokedArgument,
+    reason: ReasonOption = "withdrawn",
     wait: WaitOption = 0,
     under: UnderOption = "",
     key: HolderKeyOption = None,
     out: OutOption = None,
 ) -> None:
-    """Revoke a credential or the certificate of a node, with the organization's key or with the delegator's.
+    """Revoke a credential or node certificate, signing with the organization key or the delegator's key.
 
-    A member that holds the revocation no longer accepts the credential, and refuses work that it permitted and that
-    has not begun. Finished work stays valid.
+    Once a member receives the revocation, it stops accepting the credential and refuses any work that was
+    permitted under the credential but has not started. Completed work remains valid.
 
-    The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
-    credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
+    The revocation becomes effective when a quorum has acknowledged it. From then on, no new work is permitted
+    under the credential, even by members that have not received the revocation. Ten minutes later, previously
+    permitted work can no longer start.
 
-    Its renewals on the same terms are revoked, too. So are its holder's in other coalitions, without --coalition.
+    Renewals of the credential with the same terms are also revoked. The holder's matching credentials in
+    other coalitions are revoked too, unless you pass --coalition.
     """
     from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
 
@@ -332,15 +370,19 @@ def revoke(
         value |= {name: fields[name] for name in ("acknowledged", "missing", "quorum", "effective")}
 
     def say(console: Console) -> None:
-        again = " again: it was revoked before" if before.revoked else ""
-        whose = f" of {before.subject}" if before.subject else ""
-        console.print(f"Revoked the credential{whose} {value['revoked']}{again}")
-        members = ", ".join(value.get("told", ())) or "nobody else"
-        where = f"written to {out}" if out is not None else f"published, told {members}"
-        console.print(f"  the revocation is record {record.id.hex()}, {where}")
+        again = " (it had already been revoked)" if before.revoked else ""
+        whose = f" for {before.subject}" if before.subject else ""
+        console.print(f"Revoked credential {value['revoked']}{whose}{again}")
+        members = ", ".join(value.get("told", ())) or "no other members"
+        where = f"saved to {out}" if out is not None else f"published and sent to {members}"
+        console.print(f"  Revocation record {record.id.hex()} was {where}.")
         for twin in elsewhere:
-            state = "revoked, too" if twin["revocation"] else "still in force: revoke it, too"
-            console.print(f"  its counterpart {short(twin['record'])} in {twin['coalition']} is {state}")
+            state = (
+                "was also revoked" if twin["revocation"] else "is still active and must be revoked separately"
+            )
+            console.print(
+                f"  The matching credential {short(twin['record'])} in {twin['coalition']} {state}."
+            )
         _say_others(console, before.others, is_automation=before.automation)
         if reach is not None:
             console.print(f"  {_revocation_progress(reach)}")
@@ -355,14 +397,16 @@ def _say_others(console: Console, others: tuple[str, ...], *, is_automation: boo
     if not is_automation:
         for other in others:
             console.print(
-                f"  the same key still holds another credential: comity credential revoke {other[:16]}"
+                "  The same key has another credential. To revoke it, run: comity credential revoke"
+                f" {other[:16]}"
             )
     elif others:
         console.print(
-            f"  runs without a ticket now use the newest credential that is left: {', '.join(map(short, others))}"
+            "  Runs without a launch ticket now use the newest remaining credential:"
+            f" {', '.join(map(short, others))}"
         )
     else:
-        console.print("  this node has no other credential for runs without a ticket")
+        console.print("  This node has no other credential for runs without a launch ticket.")
 
 
 def _counterparts(
@@ -392,26 +436,30 @@ def _counterparts(
 
 
 def _revocation_progress(row: RevocationEntry) -> str:
-    count = f"{len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])} members acknowledged it"
+    count = (
+        f"acknowledged by {len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])}"
+        " members"
+    )
     if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
-        return "effective: the voucher has ended"
+        return "effective: the voucher has expired"
     if row["effective"]:
-        return f"effective: {count}, {row['quorum']} are needed"
-    return f"not effective yet: {count}, {row['quorum']} are needed; missing: {', '.join(row['missing'])}"
+        return f"effective: {count} ({row['quorum']} required)"
+    return f"not yet effective: {count} ({row['quorum']} required); waiting for {', '.join(row['missing'])}"
 
 
 @command(
     app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
 )
 def list_revocations(at: ListOptions) -> None:
-    """List the revocations and suspensions. Each is effective once a quorum has acknowledged it.
+    """List revocations and suspensions, and whether they have taken effect.
 
-    A member acknowledges a revocation by itself, when each of its nodes has it on disk.
+    A revocation or suspension becomes effective when a quorum has acknowledged it. A member acknowledges a
+    revocation automatically once all of its nodes have written it to disk.
     """
     show_listed(
         page_of(at, "revocations"),
         at,
-        ("REVOKES", "REASON", "AT", "EFFECTIVE", "KIND", "RECORD"),
+        ("REVOKES", "REASON", "TIME", "EFFECTIVE", "KIND", "RECORD"),
         lambda revocation: (
             " ".join(_holder_or_id(target) for target in revocation["takes_back"]),
             revocation["reason"],
@@ -420,12 +468,12 @@ def list_revocations(at: ListOptions) -> None:
             revocation["kind"],
             short(revocation["record"]),
         ),
-        "Nothing was revoked.",
+        "No revocations found.",
     )
 
 
 def _holder_or_id(target: RevokedRecord) -> str:
     name = target["subject"] or short(target["record"])
     if not target["kind"]:
-        return f"{name} (not held here)"
-    return name if target["counts"] else f"{name} (without effect)"
+        return f"{name} (not stored on this node)"
+    return name if target["counts"] else f"{name} (no effect)"

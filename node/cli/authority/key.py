@@ -27,14 +27,15 @@ if TYPE_CHECKING:
     from comity.node.maintenance.key_renewal import KeyRenewal
     from comity.node.signing.hand import Hand
 
-app = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
+app = new_app("key", "Create keys for people and agents, and replace lost or stolen keys.")
 NODE: Final = "node"
 ORGANIZATION: Final = "organization"
 NewOption = Annotated[
     Path | None,
     option(
         "FILE",
-        "The new public key of the same person or agent (`comity key new`). It gets the same credentials.",
+        "The person's or agent's new public key file, created by `comity key new`. The new key is issued"
+        " the same credentials.",
         "--new",
     ),
 ]
@@ -42,23 +43,26 @@ WhoseArgument = Annotated[
     str,
     argument(
         "WHOSE",
-        "The key: `node` for this node; otherwise the holder as `comity credential list` shows it, or the file of the"
-        " public key.",
+        "The key to replace: `node` for this node's key, a subject as shown by `comity credential list`, or"
+        " the path to a public key file.",
     ),
 ]
 
 
 @command(app, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
 def key_new(
-    file: Annotated[Path, argument("FILE", "The file for the private key. It must not exist yet.")],
+    file: Annotated[
+        Path, argument("FILE", "Path of the private key file to create. The file must not already exist.")
+    ],
     encrypt: Annotated[bool, flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a key for a person or an agent: a private file, and beside it a public file.
+    """Create a key pair for a person or agent.
 
-    The organization issues a credential for the public file. The private file stays with the person or the agent;
-    nobody else needs it, and no node does.
+    The private key is written to FILE, and the public key to a second file in the same directory. Your
+    organization uses the public key file to issue a credential. The private key stays with the person or
+    agent and is never needed by anyone else, including nodes.
     """
     from comity.node.home.keystore import companion, create_key
     from comity.node.signing.hand import passphrase_from
@@ -75,8 +79,9 @@ def key_new(
     show_lines(
         value,
         as_json,
-        f"Private key: {file}. Keep it, and give it to nobody.",
-        f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:",
+        f"Private key: {file} (keep this file safe and do not share it)",
+        f"Public key:  {companion(file)}",
+        "Ask your organization to issue a credential for the public key:",
         f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ...",
     )
 
@@ -89,17 +94,23 @@ def key_new(
 )
 def key_show(
     at: CommonOptions,
-    key: Annotated[str, argument("KEY", "A pkcs11: or command: address, or the file of a key.")],
+    key: Annotated[str, argument("KEY", "A key file, or a pkcs11: or command: URI.")],
     remember: Annotated[
-        bool, flag("--remember", "Try the address, and let the node directory remember it for this key.")
+        bool,
+        flag("--remember", "Test the URI and save it in the node directory as the location of this key."),
     ] = False,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Print the suite, the public key and the id of a key. With --json, the output is a public key file.
+    """Show a key's signature suite, public key, and ID.
 
-    An organization's key can be in a token or a key service, for P-256 or Ed25519. A pkcs11: address follows RFC 7512.
-    The PIN comes from its pin-source=FILE, from COMITY_PIN, or from the terminal. The program of a command: address
-    runs without a shell, signs its standard input, and prints the signature. Each signature may take 60 seconds, or
+    With --json, the output can be saved and used as a public key file.
+
+    An organization key (P-256 or Ed25519) can be stored in a hardware token or a key management service. A
+    pkcs11: URI follows RFC 7512. The PIN is read from the URI's pin-source=FILE attribute, from COMITY_PIN,
+    or from a prompt.
+
+    A command: URI specifies a program that signs its standard input and prints the signature. The program is
+    run without a shell. Each signing operation times out after 60 seconds, which you can change with
     COMITY_KEY_TIMEOUT_S.
     """
     from comity.node.coalition.next_epoch_drafts import read_keys
@@ -111,16 +122,16 @@ def key_show(
     if remember:
         hand.require_made()
         if isinstance(place, Path):
-            raise ConfigError("--remember takes a pkcs11: or command: address, not a file")
+            raise ConfigError("--remember requires a pkcs11: or command: URI, not a file path.")
         place.check()
         remembered_devices.remember(hand.home, place)
     value = public_value(read_keys([place], hand.passphrase)[0][0])
     lines = (
         f"Suite:      {value['suite']}",
         f"Public key: {value['public']}",
-        f"Key id:     {value['key_id']}",
+        f"Key ID:     {value['key_id']}",
     )
-    note = [f"{hand.home.path} remembers the address."] if remember else []
+    note = [f"Saved the key's URI in {hand.home.path}."] if remember else []
     show_lines(value, at.as_json, *lines, *note)
 
 
@@ -131,23 +142,26 @@ def renew_keys(
         list[str] | None,
         option(
             "ID",
-            "A record that a dropped key of the organization signed, to sign again with the present key. "
-            "May be repeated. `all` signs every such record; use it only if nobody else had the dropped "
-            "key.",
+            "Re-sign this record with the current organization key, if the key that signed it has been"
+            " removed. Can be repeated. Pass `all` to re-sign all such records, but only if no one else had"
+            " access to the removed key.",
             "--again",
         ),
     ] = None,
     days: NodeDaysOption = 365,
 ) -> None:
-    """Give this node a new key, and sign again the records of a key that the organization has dropped.
+    """Rotate the node's key, and re-sign records that were signed with a removed organization key.
 
-    The node uses its old key until you restart it. Run this command from time to time, and after a configuration
-    version (epoch) that dropped a key of the organization. The records that the dropped key signed are listed. They
-    are signed again only if you name them with --again, because a thief may have signed some of them. With --again,
-    the node keeps its key if that is certified.
+    The node keeps using its old key until you restart it. Run this command periodically, and after any
+    configuration version (epoch) that removes one of your organization keys.
 
-    If the node's disk was set back, the new key lets it sign again. It counts as a restore: lists, and credentials of
-    people and agents, wait for `comity node restore --confirm`.
+    Records signed with a removed key are listed, but they are re-signed only if you select them with --again,
+    because an attacker may have signed some of them. With --again, the node keeps its current key if that key
+    is still certified.
+
+    If the node's disk was reverted to an earlier state, rotating the key allows the node to sign again. This
+    is treated as a restore: row filter lists and credentials for people and agents are put on hold until you
+    run `comity node restore --confirm`.
     """
     _renew_node_key(at, days=days, again=again or ())
 
@@ -159,9 +173,11 @@ def renew_keys(
     "comity key lost node --organization-key FILE",
 )
 def lost(at: SigningOptions, whose: WhoseArgument, new: NewOption = None, days: NodeDaysOption = 365) -> None:
-    """Replace a lost key that nobody else has: revoke what certifies it, and give a new key the same authority.
+    """Replace a key that was lost but not compromised.
 
-    `node` gives the node a new key; the node does not have to run. Records that the old key signed stay valid.
+    The old key's credentials or certificates are revoked, and a new key is granted the same authority.
+    Records signed with the old key remain valid. Pass `node` to replace the node's key, which does not
+    require the node to be running.
     """
     if whose == NODE:
         _renew_node_key(at, days=days)
@@ -183,15 +199,18 @@ def stolen(
         str,
         option(
             "TIME",
-            "The time since when others may have had the key, in UTC: 2026-01-31, or 2026-01-31T18:00:00.",
+            "Earliest time (UTC) at which the key may have been compromised, such as 2026-01-31 or"
+            " 2026-01-31T18:00:00.",
         ),
     ] = "",
     days: NodeDaysOption = 365,
 ) -> None:
-    """Replace a stolen key: revoke at once what certifies it, and taint the versions written under it.
+    """Replace a stolen key, revoking its authority and tainting the asset versions written with it.
 
-    With --new, a new key gets the same authority. For `node` the node has to run: it tells the others its new keys,
-    and the old ones are revoked when you restart it.
+    The key's credentials are revoked immediately. Use --new to grant the same authority to a new key.
+
+    To replace the node's key, pass `node`. The node must be running so that it can announce its new keys to
+    the other members. The old keys are revoked when you restart the node.
     """
     doubted = _time_of_theft(since)
     if whose == NODE:
@@ -206,7 +225,9 @@ def _time_of_theft(since: str) -> int:
 
     doubted = seconds_of("--since", since)
     if doubted > now():
-        raise ConfigError(f"--since {when(doubted)} is in the future: it is {when(now())} (UTC)")
+        raise ConfigError(
+            f"--since {when(doubted)} is in the future. The current time is {when(now())} (UTC)."
+        )
     return doubted
 
 
@@ -222,26 +243,38 @@ def _renew_node_key(
     renewed = renew(hand, at.organization_key, days=days, again=again, taken=theft)
 
     def say(out: Console) -> None:
-        has = "has a new key" if renewed.new_key else "keeps its key"
-        out.print(f"The node of {hand.home.path} {has}.")
+        has = "Created a new key" if renewed.new_key else "Kept the existing key"
+        out.print(f"{has} for the node in {hand.home.path}.")
         say_renewed(out, hand, renewed)
         if has_dropped_key(hand.home):
             out.print(
-                "The old key counts in no coalition now, but earlier backups need it. Make a new backup."
+                "The old organization key is no longer valid in any coalition, but it is needed to restore"
+                " earlier backups."
             )
-            out.print(f"Then delete the old key: rm {word(hand.home.key(ORGANIZATION_KEY))}")
+            out.print(
+                "Create a new backup, and then delete the old key:",
+                f"  rm {word(hand.home.key(ORGANIZATION_KEY))}",
+            )
         if not renewed.new_key:
             return
         if renewed.running:
-            out.print("Restart the node now (systemctl restart comity-node): until then it uses the old key.")
-        else:
-            out.print(f"The node uses it from its next start: comity node start --home {hand.home.word}")
-        if renewed.set_back:
-            out.print(f"This counts as a restore. {undone_by(read_restores(hand.home)[-1])}")
             out.print(
-                "Lists, and credentials of people and agents, now wait. `comity node doctor` names them."
+                "The node is still using the old key. Restart it now:", "  systemctl restart comity-node"
             )
-            out.print(f"Make the undone changes again. Then confirm: {confirm_command(hand.home)}")
+        else:
+            out.print(
+                "The node will use the new key the next time it starts:",
+                f"  comity node start --home {hand.home.word}",
+            )
+        if renewed.set_back:
+            out.print(f"This key rotation is treated as a restore. {undone_by(read_restores(hand.home)[-1])}")
+            out.print(
+                "Row filter lists and credentials for people and agents are now on hold. Run `comity node"
+                " doctor` to see which are affected."
+            )
+            out.print(
+                "Reapply the lost changes, and then confirm the restore:", f"  {confirm_command(hand.home)}"
+            )
 
     show(renewed_value(renewed), at.as_json, say)
 
@@ -267,37 +300,44 @@ def renewed_value(renewed: KeyRenewal) -> dict[str, Any]:
 def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
     for record in renewed.again:
         what = record.header.kind.replace("_", " ")
-        out.print(f"  signed again: the {what} {record.header.name} {short(record.id.hex())}")
+        out.print(f"  Re-signed {what} {record.header.name} {short(record.id.hex())}")
     if any(record.header.kind == "credential" for record in renewed.again):
         out.print(
-            "  These credentials have new ids. People must use them in place of their old credential files."
+            "  The re-signed credentials have new IDs. Their holders must use them instead of their old"
+            " credential files."
         )
     for record in renewed.void:
         what = record.header.kind.replace("_", " ")
         out.print(
-            f"  void, because the key of its signer was dropped: the {what} {record.header.name} "
-            f"{short(record.id.hex())} of {when(record.header.at)}"
+            f"  No longer valid because its signing key was removed: {what} {record.header.name}"
+            f" {short(record.id.hex())}, signed {when(record.header.at)}"
         )
     if renewed.void:
         named = "" if hand.home.devices.exists() else " --organization-key FILE"
-        out.print(f"  Sign your own ones again: comity key renew --home {hand.home.word}{named} --again ID")
+        out.print(
+            "  To re-sign a record that you recognize as yours, run:",
+            f"    comity key renew --home {hand.home.word}{named} --again ID",
+        )
     if renewed.revocations:
         out.print(
-            "  revoked as soon as the node starts, because they certify the old key:"
-            f" {counted(len(renewed.revocations), 'record')}"
+            f"  {counted(len(renewed.revocations), 'record')} certifying the old key will be revoked when"
+            " the node starts."
         )
     for subject in renewed.delegated_anew:
-        out.print(f"  {subject} had a credential under one of these: its delegator has to issue it again")
+        out.print(
+            f"  The credential for {subject} was delegated from one of these records, so its delegator must"
+            " reissue it."
+        )
     if renewed.unknown:
         out.print(
-            "  the key of the node's connections is new, too, and nobody knows it yet: one other member has to join "
-            "with"
+            "  The node also has a new transport key, which the other members don't know yet. Send the"
+            " following file to one of them, and ask them to run `comity coalition join FILE` with it:"
         )
-        out.print(f"  {hand.home.coalition} (comity coalition join FILE)")
+        out.print(f"    {hand.home.coalition}")
     if renewed.automation:
         out.print(
-            f'  {hand.home.config} names the old credential: write automation = "{renewed.automation}" there, and '
-            "restart the node"
+            f"  {hand.home.config} still refers to the old credential. Set automation ="
+            f' "{renewed.automation}" in that file, and restart the node.'
         )
 
 
@@ -308,8 +348,9 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
 
     if whose == ORGANIZATION:
         raise ConfigError(
-            "the key of an organization changes only with a configuration version, which other members sign, too: see"
-            " comity coalition rekey --help"
+            "Changing an organization key requires a new configuration version (epoch), which the other"
+            " members must also sign. For instructions, run:",
+            command="comity coalition rekey --help",
         )
     hand = at.hand()
     # Check this before anything is signed: without a node, no member would learn of the records.
@@ -326,20 +367,26 @@ def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, rea
     def say(out: Console) -> None:
         for record, back in change.revoked:
             subject = credential_body(record).subject
-            out.print(f"Revoked: {short(record.id.hex())} of {subject}, by {short(back.id.hex())}")
+            out.print(
+                f"Revoked credential {short(record.id.hex())} for {subject} (revocation"
+                f" {short(back.id.hex())})"
+            )
         for record in change.issued:
             body = credential_body(record)
             out.print(
-                f"Issued to the new key: {record.id.hex()} for {body.subject}, until {when(body.not_after)}"
+                f"Issued credential {record.id.hex()} to the new key for {body.subject}, valid until"
+                f" {when(body.not_after)}"
             )
         for subject in change.to_delegate:
             out.print(
-                f"{subject} had delegated to the old key, and has to delegate again: comity credential issue --under"
+                f"{subject} had delegated to the old key and must delegate to the new key with:",
+                "  comity credential issue --under",
             )
         if not change.issued and new is None:
             out.print(
-                "Nobody has this authority now. To give it to a new key: comity credential issue --public FILE"
+                "No replacement credential was issued. To issue one for a new key, run:",
+                "  comity credential issue --public FILE",
             )
-        out.print("To see whether the revocation is effective: comity credential revocations")
+        out.print("To check whether the revocation has taken effect, run:", "  comity credential revocations")
 
     show(value, at.as_json, say)

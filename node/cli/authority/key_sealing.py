@@ -24,14 +24,15 @@ app = new_app()
 
 @command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
 def seal(
-    place: Annotated[str, argument("PLACE", "The `base` folder of a store, or an exchange.")],
+    place: Annotated[str, argument("PLACE", "A store's `base` directory, or the location of an exchange.")],
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Encrypt the existing versions of your assets that a policy seals, in their place.
+    """Encrypt existing asset versions in place if a policy requires them to be sealed.
 
-    The records stay as they are. You can interrupt the command, and run it again. The node has to run. For a bucket,
-    the credentials come from the environment. The exit status is 1 if a file could not be sealed.
+    This applies only to your organization's assets, and their records are not changed. It is safe to
+    interrupt the command and run it again. The node must be running. For a bucket, storage credentials are
+    read from the environment. Exits with status 1 if any file could not be sealed.
     """
     from comity.node.home.sealing_secrets import sealing_secret
     from comity.steps.storage.files import sealing_in_place
@@ -41,27 +42,36 @@ def seal(
     with work("sealing", as_json=as_json) as shown:
         sealer = sealing_in_place.Sealer(hand.reader(), hand.config().member, sealing_secret(hand.home))
         done = sealer.seal(place, shown.told)
-    line = f"Sealed {counted(done.changed, 'file')}; {done.already} were sealed already."
+    line = f"Sealed {counted(done.changed, 'file')} ({done.already} already sealed)."
     if not (done.changed or done.already or done.problems):
-        line = f"Nothing was sealed: {place} has no recorded version of yours whose data class a policy in force seals."
+        line = (
+            f"Nothing was sealed. {place} contains no recorded versions of your assets that an active policy"
+            " requires to be sealed."
+        )
     _show(done, line, as_json=as_json)
 
 
 @command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
 def unseal(
     folder: Annotated[
-        str, argument("FOLDER", "The `base` folder of your store. Partners must not be able to read it.")
+        str, argument("FOLDER", "Your store's `base` directory. Make sure that partners cannot read it.")
     ],
     backup: Annotated[
-        Path | None, option("FILE", "A backup of the node, instead of its directory.", "--backup")
+        Path | None,
+        option(
+            "FILE",
+            "Read the decryption secrets from this node backup instead of the node directory.",
+            "--backup",
+        ),
     ] = None,
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Decrypt your own sealed files in their place, without a running node or a quorum.
+    """Decrypt your organization's sealed files in place, without a running node or a quorum.
 
-    Each file becomes the Parquet or CSV file that its record names. No record tells of it. You can interrupt the
-    command, and run it again. The exit status is 1 if a file stays sealed.
+    Each file is restored to the Parquet or CSV file described in its record. The decryption itself is not
+    recorded. It is safe to interrupt the command and run it again. Exits with status 1 if any file could not
+    be decrypted.
     """
     from comity.node.home.sealing_secrets import all_secrets
     from comity.node.maintenance.backup import sealing_secrets_in
@@ -76,7 +86,8 @@ def unseal(
         secrets = sealing_secrets_in(backup)
     if not secrets:
         raise ConfigError(
-            f"{backup or 'the node directory'} has no secret for sealed files: name a newer --backup"
+            f"No secret for decrypting sealed files was found in {backup or 'the node directory'}. Specify a"
+            " newer backup with --backup."
         )
     with work("unsealing", as_json=as_json) as shown:
         done = sealing_in_place.unseal(folder, {secret_id(secret): secret for secret in secrets}, shown.told)
@@ -84,6 +95,6 @@ def unseal(
 
 
 def _show(done: SealingResult, headline: str, *, as_json: bool) -> None:
-    show_lines(asdict(done), as_json, headline, *(f"Left as it is: {problem}" for problem in done.problems))
+    show_lines(asdict(done), as_json, headline, *(f"Skipped: {problem}" for problem in done.problems))
     if done.problems:
         raise typer.Exit(NEGATIVE)

@@ -21,17 +21,29 @@ app = new_app()
 @command(app, "share", "comity key share survival_study --out study.key")
 def share(
     at: CommonOptions,
-    purpose: Annotated[str, argument("PURPOSE", "The purpose for which the owners' pseudonyms must match.")],
-    out: Annotated[Path, option("FILE", "The file for the other owners. Only you can read it.", "--out")],
+    purpose: Annotated[
+        str, argument("PURPOSE", "The purpose for which all owners must generate matching pseudonyms.")
+    ],
+    out: Annotated[
+        Path,
+        option(
+            "FILE",
+            "Path of the key file to write for the other owners. The file is readable only by you.",
+            "--out",
+        ),
+    ],
     new: Annotated[
-        bool, flag("--new", "Replace the key. New pseudonyms then do not match old ones.")
+        bool,
+        flag("--new", "Replace the existing key. New pseudonyms will not match those generated earlier."),
     ] = False,
 ) -> None:
-    """Write the pseudonymization key that you share with other owners for one purpose in one coalition.
+    """Export a pseudonymization key to share with other owners, for one purpose in one coalition.
 
-    The first call creates the key. Rules use it with `pseudonym(columns=..., key=shared)`. Everybody who has it can
-    test which person is behind a pseudonym. So give it to the other owners by a private channel, and never to those
-    who get the tables.
+    The key is created the first time you run this command. To use it in a rule, write `pseudonym(columns=...,
+    key=shared)`.
+
+    Anyone who has the key can test whether a pseudonym belongs to a given person. Send it to the other owners
+    over a private channel, and never give it to the recipients of the tables.
     """
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import SECRET_BYTES, shared_key, shared_key_file
@@ -51,18 +63,21 @@ def share(
     show_lines(
         {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)},
         at.as_json,
-        f"Wrote {out}: key {key_id(key).hex()} for the purpose {purpose}. Make a new backup of the node.",
-        f"Each other owner runs this, and deletes the file: comity key take {word(out.name)}",
+        f"Wrote key {key_id(key).hex()} for purpose {purpose} to {out}. Create a new backup of the node.",
+        "Each of the other owners must import the key and then delete the file:",
+        f"  comity key take {word(out.name)}",
     )
 
 
 @command(app, "take", "comity key take study.key")
 def take(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "The file that `comity key share` of another owner wrote.")],
-    new: Annotated[bool, flag("--new", "Replace the key that you have for its purpose.")] = False,
+    file: Annotated[
+        Path, argument("FILE", "The key file that another owner created with `comity key share`.")
+    ],
+    new: Annotated[bool, flag("--new", "Replace your existing key for the same purpose.")] = False,
 ) -> None:
-    """Import the pseudonymization key that another owner shares, so that your pseudonyms match theirs."""
+    """Import a pseudonymization key shared by another owner, so that your pseudonyms match theirs."""
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import read_shared_key_file, shared_key
 
@@ -72,10 +87,14 @@ def take(
     coalitions = _coalition_ids_for_key(hand, at.coalition, purpose, is_new=new)
     if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
         raise ConfigError(
-            f"this node has another key for {purpose}. With --new, its old pseudonyms join no new ones"
+            f"This node already has a different key for purpose {purpose}. Use --new to replace it. New"
+            " pseudonyms will then no longer match existing ones."
         )
     warn(_store_shared_key(hand, purpose, coalitions, key), strict=False)
-    line = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
+    line = (
+        f"Imported key {key_id(key).hex()} for purpose {purpose}. Delete {file}, and create a new backup of"
+        " the node."
+    )
     show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, line)
 
 
@@ -120,8 +139,12 @@ def _store_shared_key(hand: Hand, purpose: str, coalitions: list[bytes], key: by
     if not unbound.exists() or (home.coalitions() and not home.has_several):
         return []
     warning = (
-        f"{unbound} is bound to no coalition, so it serves each one that has no key of its own for {purpose}"
+        f"{unbound} is not tied to a coalition, so it is used by every coalition that does not have its own"
+        f" key for {purpose}"
     )
     return [
-        f"{warning}. `--new --coalition NAME` gives a coalition its own. Delete the file when all have one"
+        (
+            f"{warning}. Use `--new --coalition NAME` to give a coalition its own key, and delete the file"
+            " once every coalition has one."
+        )
     ]

@@ -21,21 +21,22 @@ VARIABLES_BYTES_MAX: Final = 65_536
 @command(app, "mcp", "comity mcp --key agent.pem")
 def mcp(
     at: CommonOptions,
-    key: Annotated[Path, option("FILE", "The agent's own private key.", "--key")],
+    key: Annotated[Path, option("FILE", "The agent's private key file.", "--key")],
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Let an agent query data under policy, with the Model Context Protocol on standard input and output.
+    """Run a Model Context Protocol (MCP) server over stdio that lets an agent query governed data.
 
-    The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
-    `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the node
+    The agent's MCP client starts this command. Connection settings for the node are read from the `.env` file
+    next to the key (agent.env for agent.pem), which you create with `comity worker issue --agent`. If that
+    file does not exist, the command uses the worker environment variables or, if those are not set, the node
     directory.
     """
     from comity.node.client import NodeClient, worker_access
 
     if find_spec("mcp") is None:
         raise ConfigError(
-            "this command needs the package mcp. Install it from where Comity was installed: pip install"
-            " '/path/to/comity[mcp]'"
+            "This command requires the `mcp` extra. Install it from the same source as Comity:",
+            command="pip install '/path/to/comity[mcp]'",
         )
     from comity.node.cli.authority.mcp_server import Caller, serve
     from comity.node.client.agent_client import AgentClient
@@ -59,7 +60,8 @@ def mcp(
         home = find_home(at.home, os.environ)
         if not os.access(home.config, os.R_OK):
             raise ConfigError(
-                f"no node is named: its operator writes {beside} with `comity worker issue NAME --agent --out FILE`"
+                f"No node is configured for this agent. Ask the node's operator to create {beside} with:",
+                command="comity worker issue NAME --agent --out FILE",
             )
         return AgentClient(NodeClient.of_home(home.path))
 
