@@ -6,15 +6,15 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import show_lines
 
-app = new_app("config", "Check the settings of a node.")
+app = new_app("config", "Validate a node's configuration.")
 
 
 @command(app, "check", "comity config check", "comity config check --home HOME")
 def check(at: CommonOptions) -> None:
-    """Check the files that a node needs to start: settings, keys, tokens, card and coalition file.
+    """Validate the files that a node needs to start: settings, keys, tokens, card, and coalition file.
 
-    Nothing is started. An error names file, line and key, and the nearest valid name. If the settings name a login
-    provider, the command also asks that provider.
+    This command does not start the node. Errors report the file, line, and key, and suggest the closest valid
+    name. If a login provider is configured, the command also contacts that provider.
     """
     from comity.node.maintenance.config_check import check_home
 
@@ -28,8 +28,10 @@ def check(at: CommonOptions) -> None:
         "warnings": list(checked.warnings),
     }
     lines = [f"warning: {warning}" for warning in checked.warnings]
-    listen = checked.config.listen or "no port"
-    lines.append(f"{hand.home.config} and the files beside it are sound: {checked.config.node}, {listen}")
+    listen = checked.config.listen or "not listening on a port"
+    lines.append(f"{hand.home.config} and the related files are valid: {checked.config.node}, {listen}")
     if checked.coalition is None:
-        lines.append("It belongs to no coalition yet: comity coalition join FILE")
+        lines.append(
+            "This node does not belong to a coalition yet. To join one, run: comity coalition join FILE"
+        )
     show_lines(value, at.as_json, *lines)

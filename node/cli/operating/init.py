@@ -37,6 +37,14 @@ app = new_app()
 
 PORTS: Final = range(14_000, 20_000)
 """The ports of nodes without --listen. They lie below those that systems give to outgoing connections."""
+InitialListenOption = Annotated[
+    str | None,
+    option(
+        "ADDRESS",
+        "Address (host:port) on which the node listens for partners. If --address is not set, defaults"
+        " to a free localhost port chosen based on your organization's domain.",
+    ),
+]
 
 
 @command(
@@ -51,33 +59,29 @@ def init(
     at: CommonOptions,
     member: Annotated[
         str | None,
-        argument("DOMAIN", "Your organization, as its domain. Without it the command asks."),
+        argument("DOMAIN", "Your organization's domain. If omitted, you are prompted for it."),
     ] = None,
     dagster: DagsterOption = None,
     closed: ClosedOption = None,
     address: PartnersAddressOption = None,
-    listen: Annotated[
-        str | None,
-        option(
-            "ADDRESS",
-            "The address where the node listens for partners: host:port. Without --address, the default is a "
-            "free port of this machine alone, chosen by the organization's name.",
-        ),
-    ] = None,
+    listen: InitialListenOption = None,
     organization_key: NewOrganizationKeyOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Create your organization's node: its directory, its keys, and a coalition of one with rules in force.
+    """Set up your organization's node, keys, and initial policy in a single-member coalition.
 
-    The command reads the Dagster project in the current folder, or else its scripts with `comity.step`. It runs no
-    asset and reads no rows. It writes proposed rules to the folder `comity` there. Under closed rules, an asset that
-    leaves the organization has only the columns that somebody has listed. Rules that exist there are used as they are.
+    The command inspects the Dagster project in the current directory or, if there is none, any scripts that
+    use `comity.step`. It does not run assets or read any rows. It then writes a suggested policy to the
+    project's `comity` directory and activates it. If a policy already exists there, it is used unchanged.
+    Under a closed policy, exported assets contain only allowlisted columns.
 
-    An asset seems to leave if Comity's IO manager publishes it, or if its name, group or IO manager has a word such
-    as `export`. Columns are read from `dagster/column_schema`, the output's type, dbt, the newest materialization, or
-    the code. Assets that the project only reads get no entry.
+    An asset is treated as an export if Comity's IO manager publishes it, or if its name, group, or IO manager
+    contains a word such as `export`. Columns are detected from `dagster/column_schema` metadata, the output
+    type, dbt, the latest materialization, or the code. Assets that the project only reads are not added to
+    the policy.
 
-    Runs of Dagster get a credential, and systemd a service unit. You can add coalitions with partners later.
+    The command also issues a credential for Dagster runs and writes a systemd service unit. You can add
+    coalitions with partners later.
     """
     from comity.node.coalition.initial_policy import TAXONOMY_FILE
     from comity.node.home.signing_devices import Device
@@ -89,14 +93,15 @@ def init(
     home, key = hand.home, None if organization_key is None else hand.place(organization_key)
     if home.config.exists():
         raise ConfigError(
-            f"{home.path} has a node already, and nothing was changed. To write rules for a project: comity policy"
-            f" template {RULES_FOLDER} --dagster ."
+            f"{home.path} already contains a node, so nothing was changed. To generate a policy for a"
+            " project, run:",
+            command=f"comity policy template {RULES_FOLDER} --dagster .",
         )
     named = member or _ask_for_domain(at)
     if "." not in named:
         raise ConfigError(
-            f"{named} has no dot. An organization is named by its domain, such as clinic-north.example, and cannot"
-            " change it later"
+            f"{named} does not look like a domain, because it contains no dot. Use your organization's"
+            " domain, such as clinic-north.example. It cannot be changed later."
         )
     fitting = listen_for(address) if address else _free_address(named)
     wanted = NewHome(member=named, node="n1", listen=listen or fitting, addresses=tuple(address or ()))
@@ -121,8 +126,10 @@ def init(
 
 def _ask_for_domain(at: CommonOptions) -> str:
     if not at.can_ask:
-        raise ConfigError("name your organization by its domain: comity init clinic-north.example")
-    return str(typer.prompt("The domain of your organization, e.g. clinic-north.example")).strip()
+        raise ConfigError(
+            "Specify your organization's domain. For example:", command="comity init clinic-north.example"
+        )
+    return str(typer.prompt("Your organization's domain (for example, clinic-north.example)")).strip()
 
 
 def _free_address(member: str) -> str:
@@ -163,44 +170,53 @@ def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Devic
     from comity.node.maintenance.service_unit import SYSTEM_UNITS
 
     out.print(
-        f"Created the node of {value['member']} in {home.path}. Your organization is a coalition of one."
+        f"Created a node for {value['member']} in {home.path}, with a coalition that includes only your"
+        " organization."
     )
     if key is None or isinstance(key, Path):
         out.print(
-            f"Keep a copy of {key or home.key(ORGANIZATION_KEY)} elsewhere: it speaks for your organization."
+            f"Back up {key or home.key(ORGANIZATION_KEY)} in a separate location. This key signs on behalf"
+            " of your organization."
         )
     else:
-        out.print(f"Your organization's key is at {key.name}. The node directory remembers the address.")
+        out.print(
+            f"Your organization key is stored at {key.name}. This URI has been saved in the node directory."
+        )
     out.print(
-        f"The rules of {value['policy']} are now in force" + ("." if value["written"] else ", as they were.")
+        f"The policy in {value['policy']} is now active"
+        + ("." if value["written"] else ". The existing file was not modified.")
     )
     say_proposed_rules(out, value)
-    out.print("An edit of the rules counts only after you publish it:")
+    out.print("Changes to the policy take effect only after you publish them:")
     out.print("  comity policy publish")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
-        out.print("Next, say where the node is. Dagster needs this, too:")
+        out.print("Next, set the path to the node directory. Dagster also needs this variable:")
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")
-    out.print("Start the node. It runs in the background until `comity node stop`:")
+    out.print("Start the node. It will run in the background until you run `comity node stop`:")
     out.print("  comity node start --detach")
     if value["service"]:
-        out.print("Or let systemd run it from now on:")
+        out.print("Alternatively, run it as a systemd service:")
         out.print(f"  sudo install -m 0644 {word(value['service'])} {SYSTEM_UNITS}/")
         out.print("  sudo systemctl enable --now comity-node")
     out.print(
-        "For pooled queries, go on with docs/offer.md or docs/pool.md. The rest is for pipelines.",
-        "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL.",
-        "If you have tables already, begin in audit mode. Steps then run as before, and the node only reports:",
+        "For pooled queries, continue with docs/offer.md or docs/pool.md. The remaining steps apply to"
+        " pipelines.",
+        "The policy is enforced from the first run, so dropped columns will be missing from your tables or"
+        " set to NULL.",
+        "If you have existing tables, start in audit mode. Steps run unchanged, and the node only reports"
+        " what it would enforce:",
         "  comity audit-mode start '*/**'",
-        "In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).",
-        "In a Dagster project, add two lines at the end of the definitions:",
+        "In a script, notebook, or Airflow or Prefect task, use comity.step (see docs/python.md).",
+        "In a Dagster project, add these two lines at the end of your definitions file:",
         "  from comity.dagster_bridge import govern",
         "  defs = govern(defs)",
-        "If a function builds the definitions (@definitions), let it return govern(...) instead.",
-        "Tables that exist already get a record with:",
+        "If you build your definitions in a function (@definitions), return govern(...) from that function"
+        " instead.",
+        "To add existing tables to the lineage, run:",
     )
     locations: list[str] = value["locations"]
     if not locations:
-        out.print("  comity adopt '*' --file FILE    # the file with your definitions")
+        out.print("  comity adopt '*' --file FILE    # FILE is your definitions file")
     for location in locations:
         if location.endswith(".py"):
             out.print(f"  comity adopt '*' --file {word(os.path.relpath(location))}")

@@ -33,40 +33,50 @@ if TYPE_CHECKING:
     from comity.node.home.home import Home
     from comity.node.run import HomeContents, MakeTransport, Ready
 
-app = new_app("node", "Create, run, check and back up a node.")
+app = new_app("node", "Create, run, check, and back up a node.")
 
 
 AddressesOption = Annotated[
     list[str] | None,
     option(
         "ADDRESS",
-        "An address where others reach the node, if it is not the one where it listens. May be repeated. With `none`"
-        " the node only dials out, and opens no port.",
+        "Address that other nodes use to reach this node, if different from the listen address. Can be"
+        " repeated. Pass `none` to make only outbound connections, without opening a port.",
     ),
 ]
 PartnersAddressOption = Annotated[
     list[str] | None,
     option(
         "HOST:PORT",
-        "The address at which partners reach the node. It then listens on all interfaces at that port. May be"
-        " repeated. With `none` the node only dials out, and opens no port. The node keeps this setting.",
+        "Address that partners use to reach the node. The node listens on that port on all interfaces. Can"
+        " be repeated. Pass `none` to make only outbound connections, without opening a port. The setting"
+        " is saved for future starts.",
     ),
 ]
 ListenOption = Annotated[
     str | None,
-    option("ADDRESS", "The address where the node listens, if it differs from the one that --address gives."),
+    option("ADDRESS", "Address to listen on, if different from the one implied by --address."),
 ]
 DetachOption = Annotated[
     bool,
     flag(
         "--detach",
-        "Run the node in the background, and return when it is ready. Without --log-file, the log goes to"
-        " logs/node.log in the node directory.",
+        "Run the node in the background and return once it is ready. Logs are written to logs/node.log in"
+        " the node directory unless you pass --log-file.",
     ),
 ]
 NamespacesOption = Annotated[
     list[str] | None,
-    option("DOMAIN", "Another domain in which the organization writes assets. May be repeated."),
+    option("DOMAIN", "An additional domain under which your organization writes assets. Can be repeated."),
+]
+LogFileOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "Append logs to this file instead of writing them to standard error. The file can be rotated"
+        " while the node is running.",
+        "--log-file",
+    ),
 ]
 
 
@@ -80,15 +90,15 @@ NamespacesOption = Annotated[
 )
 def init(
     member: Annotated[
-        str, option("DOMAIN", "The organization, as its domain in lower case, e.g. clinic-north.example.")
+        str, option("DOMAIN", "Your organization's domain in lowercase, such as clinic-north.example.")
     ],
     home: NewHomeArgument = None,
-    node: Annotated[str, option("NAME", "The name of the node within the organization.")] = "n1",
+    node: Annotated[str, option("NAME", "Name of the node within your organization.")] = "n1",
     listen: Annotated[
         str | None,
         option(
             "ADDRESS",
-            "The address where the node listens for other nodes: host:port. Default: 127.0.0.1:4001.",
+            "Address (host:port) on which the node listens for other nodes. Defaults to 127.0.0.1:4001.",
         ),
     ] = None,
     address: AddressesOption = None,
@@ -97,18 +107,22 @@ def init(
     encrypt: Annotated[
         bool, flag("--encrypt", "Encrypt the new organization key with a passphrase.")
     ] = False,
-    purpose: Annotated[str, option("NAME", "The purpose of steps that do not name one.")] = "",
+    purpose: Annotated[str, option("NAME", "Default purpose for steps that do not specify one.")] = "",
     observe: Annotated[
         bool,
-        flag("--observe", "Put all assets in audit mode: they run as before, until comity audit-mode end."),
+        flag(
+            "--observe",
+            "Put all assets in audit mode, so that they run without enforcement until you run `comity"
+            " audit-mode end`.",
+        ),
     ] = False,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a node directory: keys, tokens, settings, and the public card for other members.
+    """Create a node directory with keys, tokens, settings, and a public card file for other members.
 
-    The organization's key signs the coalition's configuration, certificates and credentials. A running node never
-    needs it: once the node is certified, keep the key elsewhere.
+    The organization key signs the coalition's configuration, certificates, and credentials. A running node
+    never needs this key, so you should store it elsewhere once the node has a certificate.
     """
     from comity.node.maintenance.new_home import NewHome, make_home
     from comity.node.maintenance.own_address import NONE
@@ -128,8 +142,9 @@ def init(
     card, notes = make_home(hand.home, wanted, hand.passphrase)
     if "." not in card.member:
         notes.append(
-            f"{card.member} has no dot. An organization is named by its domain, e.g. {card.member}.example, and "
-            f"cannot change it later. If that is not what you want, remove {hand.home.path} and make it again"
+            f"{card.member} does not look like a domain, because it contains no dot. Organizations are"
+            f" identified by a domain, such as {card.member}.example, which cannot be changed later. If this"
+            f" is a mistake, delete {hand.home.path} and run the command again."
         )
     value = {
         "home": str(hand.home.path),
@@ -145,13 +160,18 @@ def init(
 
 
 def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
-    out.print(f"Made {home.path} for {card.node}.")
+    out.print(f"Created the node directory {home.path} for {card.node}.")
     out.print(f"  Public card:  {home.card}")
-    out.print(f"  Settings:     {home.config}; after you change them: comity config check --home {home.word}")
+    out.print(
+        f"  Settings:     {home.config} (validate changes with `comity config check --home {home.word}`)"
+    )
     for note in notes:
         out.print(f"  Note: {note}")
-    out.print("Next: give the card to the member that drafts the coalition, or that admits you to one")
-    out.print("(comity coalition admit). Or draft a coalition yourself, with the cards of the others:")
+    out.print(
+        "Next, send the card file to the member that will create the coalition or add you with `comity"
+        " coalition admit`."
+    )
+    out.print("Alternatively, collect the other members' card files and create the coalition yourself:")
     out.print("  comity policy template site/")
     out.print(
         f"  comity coalition new --home {home.word} --name NAME --card {home.card} --card OTHER.toml"
@@ -169,31 +189,27 @@ def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
 )
 def start(
     at: CommonOptions,
-    log_file: Annotated[
-        Path | None,
-        option(
-            "FILE",
-            "Append the log to this file instead of writing it to the error output. The file may be rotated.",
-            "--log-file",
-        ),
-    ] = None,
+    log_file: LogFileOption = None,
     until_eof: Annotated[
         bool,
         flag(
             "--until-eof",
-            "End the node when the standard input ends. Use this in a program that starts a node and may be "
-            "killed.",
+            "Stop the node when standard input is closed. Use this when the node is started by a parent"
+            " process that might be killed.",
         ),
     ] = False,
     address: PartnersAddressOption = None,
     listen: ListenOption = None,
     detach: DetachOption = False,
 ) -> None:
-    """Run the node until Ctrl-C or `comity node stop`. It prints one line when it is ready.
+    """Run the node until you press Ctrl-C or run `comity node stop`.
 
-    With --json that line is an object with `ready`, `address` and `socket`. The log has one JSON object per line, or
-    plain text if it goes to a terminal (`log_format`). It never contains record bodies, tokens or keys.
-    `comity node status` shows which members the node reaches.
+    The command prints one line when the node is ready. With --json, that line is an object with the keys
+    `ready`, `address`, and `socket`.
+
+    Logs are written as one JSON object per line, or as plain text when the output is a terminal (see the
+    `log_format` setting). They never contain record bodies, tokens, or keys. To see which members the node
+    can reach, run `comity node status`.
     """
     place = at.hand().home
     if detach:
@@ -239,16 +255,17 @@ def start(
 
 @command(app, "stop", "comity node stop", "comity node stop --home HOME --json")
 def stop(at: CommonOptions) -> None:
-    """Stop the node, and wait until it has ended. If no node runs, the command says so and succeeds.
+    """Stop the node and wait for it to exit.
 
-    The node closes its connections, and closes its store after the current commit.
+    The node closes its connections, finishes any commit in progress, and closes its store. If the node is not
+    running, the command reports that and exits successfully.
     """
     from comity.node.cli.operating.node_detach_and_stop import stop_node
 
     hand = at.hand()
     hand.require_made()
     was_running = stop_node(hand.home)
-    sentence = f"The node of {hand.home.path} {'has stopped' if was_running else 'is not running'}."
+    sentence = f"The node in {hand.home.path} {'has stopped' if was_running else 'is not running'}."
     show_lines({"home": str(hand.home.path), "stopped": was_running}, at.as_json, sentence)
 
 
@@ -262,15 +279,16 @@ def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: b
     log = (log_file or home.logs / "node.log").absolute()
     _say_ready(start_detached(home, log, options, as_json=as_json), as_json=as_json)
     if not as_json:
-        Console().print(f"Its log is {log}.")
+        Console().print(f"Logs are written to {log}.")
 
 
 def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(ready)
     else:
-        where = ", ".join(ready["addresses"]) or "no port"
-        print(f"{ready['node']} is ready: listens on {where}, answers on {ready['socket']}", flush=True)  # noqa: T201
+        addresses = ", ".join(ready["addresses"])
+        where = f"listening on {addresses}" if addresses else "outbound connections only"
+        print(f"{ready['node']} is ready: {where}, local API at {ready['socket']}", flush=True)  # noqa: T201
 
 
 def _claim_home(home: Home, addresses: list[str], listen: str | None) -> None:
@@ -315,7 +333,7 @@ def _begin_log(home: Home, file: Path | None) -> None:
     try:
         to = RotatedFile(file) if file is not None else sys.stderr
     except OSError as exc:
-        raise ConfigError(f"{file}: cannot be written: {exc.strerror}") from exc
+        raise ConfigError(f"Cannot write to the log file {file}: {exc.strerror}") from exc
     configure_log(config.log_level, to, config.log_format)
     outlast_signals()
     log = structlog.get_logger("comity.node")

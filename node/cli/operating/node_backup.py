@@ -47,23 +47,30 @@ MIB: Final = 1_048_576
 )
 def backup(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "The backup file to write.")],
+    file: Annotated[Path, argument("FILE", "Path of the backup file to write.")],
     force: ForceOption = False,
     new_secret: Annotated[
-        bool, flag("--new-secret", "Seal new versions under a new secret. The old secrets stay.")
+        bool,
+        flag(
+            "--new-secret",
+            "Generate a new secret for sealing future asset versions. Existing secrets are retained.",
+        ),
     ] = False,
 ) -> None:
-    """Write a backup of a node into one file: settings, coalition and store. The node may keep running.
+    """Back up a node's settings, coalition files, and store to a single file.
 
-    The backup has no signing key: keep a copy of the organization's key elsewhere. Anybody who has the backup can
-    read the node's data, open your sealed files and connect in its place, so protect it as you protect the node.
-    `comity node restore` makes a node from it. The first backup makes the secret for sealed assets.
+    You can create a backup while the node is running, and restore it with `comity node restore`. The first
+    backup also generates the secret used to encrypt sealed assets.
+
+    The backup does not include signing keys, so store a copy of the organization key separately. Anyone who
+    has the backup can read the node's data, decrypt your sealed files, and connect as your node, so protect
+    it as carefully as the node itself.
     """
     from comity.node.maintenance.backup import write_backup
 
     hand = at.hand()
     hand.require_made()
-    with work("making a backup", as_json=at.as_json) as shown:
+    with work("creating a backup", as_json=at.as_json) as shown:
         manifest = write_backup(hand.home, file, force=force, new_secret=new_secret, told=shown.told)
     size = file.stat().st_size
     value = {
@@ -77,8 +84,8 @@ def backup(
     show_lines(
         value,
         at.as_json,
-        f"Wrote {file}: {manifest.node} as of {when(manifest.made)}, {size / MIB:.1f} MiB.",
-        "The backup has no key that signs. To restore a node from it, you also need the organization's key:",
+        f"Wrote {file}, a backup of {manifest.node} as of {when(manifest.made)} ({size / MIB:.1f} MiB).",
+        "The backup does not include signing keys. To restore it, you will also need the organization key:",
         f"  comity node restore {file} HOME --organization-key FILE",
     )
 
@@ -90,7 +97,7 @@ def backup(
     "comity node restore --confirm --home HOME",
 )
 def restore(
-    file: Annotated[Path | None, argument("FILE", "The backup file.")] = None,
+    file: Annotated[Path | None, argument("FILE", "The backup file to restore.")] = None,
     place: NewHomeArgument = None,
     days: NodeDaysOption = 365,
     organization_key: OrganizationKeyOption = None,
@@ -98,32 +105,40 @@ def restore(
     confirm: Annotated[
         bool,
         flag(
-            "--confirm", "Show the lists, credentials and shares that wait after a restore, and confirm them."
+            "--confirm",
+            "Show and confirm the row filter lists, credentials, and shares that are on hold after a"
+            " restore.",
         ),
     ] = False,
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a node directory from a backup. The node gets a new key, which the organization's key certifies.
+    """Restore a node from a backup into a new node directory.
 
-    The old node must not run any more. The new key keeps the new node from contradicting what the old one signed
-    after the backup. The new node gets its missing records back from other members by itself.
+    Make sure that the old node is no longer running. The restored node gets a new key, certified by the
+    organization key, so that it cannot contradict anything the old node signed after the backup. It
+    automatically fetches missing records from other members.
 
-    The backup lacks later withdrawals and revocations. So lists, and credentials of people and agents, wait until you
-    renew them, or confirm them with --confirm. Shares wait for --confirm. Only at a terminal does it ask first.
+    A backup does not include later withdrawals or revocations. For this reason, row filter lists and
+    credentials for people and agents are put on hold until you renew them or run this command with --confirm.
+    Shares are on hold until you use --confirm. That option prompts you first only in an interactive terminal.
     """
     if confirm and file is not None:
         raise ConfigError(
-            "--confirm takes no backup file: restore first, and look at what waits. Then run"
-            " `comity node restore --confirm --home HOME`"
+            "--confirm cannot be combined with a backup file. Restore the backup first, review the items on"
+            " hold, and then run:",
+            command="comity node restore --confirm --home HOME",
         )
     if place is not None and home is not None:
-        raise ConfigError("the node directory is named twice: give HOME or --home")
+        raise ConfigError("The node directory was specified twice. Use either the HOME argument or --home.")
     hand = hand_of(place or home, passphrase_file)
     if confirm:
         _confirm(hand, as_json=as_json)
     elif file is None:
-        raise ConfigError("name the backup file: comity node restore FILE HOME --organization-key FILE")
+        raise ConfigError(
+            "Specify the backup file to restore:",
+            command="comity node restore FILE HOME --organization-key FILE",
+        )
     else:
         _restore(hand, file, organization_key, days=days, as_json=as_json)
 
@@ -142,7 +157,8 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
 
     if not organization_key:
         raise ConfigError(
-            "the organization's key certifies the new node, and no backup has it: name it with --organization-key FILE"
+            "The organization key is required to certify the restored node, and backups do not include it."
+            " Specify it with --organization-key FILE."
         )
     key = hand.place(organization_key)
     if isinstance(key, Device):
@@ -162,20 +178,23 @@ def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int,
     has_ballots = all(epoch_of(entry.file.epochs[-1]).ballot_keys for entry in memberships(hand.home))
 
     def say(out: Console) -> None:
-        out.print(f"Made {hand.home.path}: {manifest.node} as of {when(manifest.made)}, with a new key.")
+        out.print(
+            f"Restored {manifest.node} to {hand.home.path} as of {when(manifest.made)}, with a new node key."
+        )
         say_renewed(out, hand, renewed)
         _say_after_restore(out, hand, aftermath)
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(
-                "If the organization signed a coalition draft since the backup, do not sign another draft of the same"
-                " configuration version."
+                "If your organization signed a coalition draft after the backup was created, do not sign a"
+                " different draft of the same configuration version (epoch)."
             )
-        out.print("Then:")
+        out.print("Then check and start the restored node:")
         out.print(f"  comity node doctor --home {hand.home.word}")
         out.print(f"  comity node start --home {hand.home.word}")
         out.print(
-            "Make the undone changes again. Then confirm the lists, credentials, shares, copies and keys that wait:"
+            "Reapply the changes made since the backup. Then confirm the lists, credentials, shares,"
+            " copies, and keys that are on hold:"
         )
         out.print(f"  {confirm_command(hand.home)}")
 
@@ -190,18 +209,20 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     if not as_json:
         _say_after_restore(Console(), hand, aftermath)
         if (aftermath.lists or aftermath.credentials) and sys.stdin.isatty():
-            require_yes("Is each list up to date, and may each credential count again?")
+            require_yes(
+                "Are all of these lists up to date, and should all of these credentials be reactivated?"
+            )
         if aftermath.shares and sys.stdin.isatty():
-            require_yes("May each of these partners fetch these assets again?")
+            require_yes("Allow these partners to fetch these assets again?")
     is_new = confirm(hand.home)
-    line = "Nothing waits for a confirmation in this node directory."
+    line = "Nothing in this node directory is waiting for confirmation."
     if is_new and (aftermath.lists or aftermath.credentials):
-        line = "Confirmed: the lists and credentials that waited count again."
+        line = "Confirmed. The lists and credentials that were on hold are active again."
     elif is_new:
-        line = "Confirmed. No list or credential was waiting."
+        line = "Confirmed. No lists or credentials were on hold."
     if is_new:
-        line += " The listed shares go on." if aftermath.shares else ""
-        line += " Partners get copies and keys under the present rules."
+        line += " The listed shares have resumed." if aftermath.shares else ""
+        line += " Partners can receive copies and keys under the current rules."
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(aftermath)
     show_lines(value, as_json, line)
 
@@ -212,24 +233,36 @@ def _say_after_restore(out: Console, hand: Hand, aftermath: AfterRestore) -> Non
     for sentence in aftermath.undone:
         out.print(sentence)
     if aftermath.lists:
-        out.print("These lists may be out of date. Each waits until it is made again or confirmed:")
+        out.print(
+            "These row filter lists may be out of date. Each is on hold until you rematerialize or confirm"
+            " it:"
+        )
     for asset in aftermath.lists:
         out.print(f"  {assets_as_written(asset)}")
     if aftermath.credentials:
         out.print(
-            "These credentials may have been revoked or suspended. Each waits to be issued again or confirmed:"
+            "These credentials may have been revoked or suspended since the backup. Each is on hold until"
+            " you reissue or confirm it:"
         )
     for credential in aftermath.credentials:
-        out.print(f"  {short(credential.credential)} of {credential.subject} in {credential.coalition}")
+        out.print(f"  {short(credential.credential)} for {credential.subject} in {credential.coalition}")
     if aftermath.shares:
         out.print(
-            "These shares are as in the backup, and may have been stopped since. Each waits for the confirmation:"
+            "These shares were restored from the backup but may have been stopped since then. They are on"
+            " hold until you confirm them:"
         )
     for share in aftermath.shares:
         name = AssetName.of_id(share.asset).written_path
         stop = f"comity share {word(name)} --stop --home {hand.home.word}"
-        out.print(f"  {name} with {', '.join(share.to)}. To stop it while the node runs: {stop}")
+        out.print(
+            f"  {name}, shared with {', '.join(share.to)}. To stop sharing, run this while the node is"
+            " running:",
+            f"    {stop}",
+        )
     if aftermath.taken_back:
-        out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
+        out.print(
+            "This node still treats these credentials as revoked or suspended. Run the following commands"
+            " to record that again:"
+        )
     for credential in aftermath.taken_back:
-        out.print(f"  {credential.subject}, {credential.state}: {revocation_command(hand.home, credential)}")
+        out.print(f"  {credential.subject} ({credential.state}): {revocation_command(hand.home, credential)}")

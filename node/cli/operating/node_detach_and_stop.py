@@ -43,7 +43,7 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
             home.logs.mkdir(mode=0o700, exist_ok=True)
             errors = log.open("ab")
         except OSError as exc:
-            raise ConfigError(f"{log}: cannot be written: {exc.strerror}") from exc
+            raise ConfigError(f"Cannot write to the log file {log}: {exc.strerror}") from exc
         with errors:
             process = subprocess.Popen(  # noqa: S603  our own program
                 [*words, f"--home={home.path}", f"--log-file={log}"],
@@ -63,7 +63,8 @@ def start_detached(home: Home, log: Path, options: list[str], *, as_json: bool) 
     status = process.wait()
     if "error" not in line:
         raise NodeUnreachableError(
-            f"the node ended with status {status} before it was ready", hint=f"read its log: {log}"
+            f"The node exited with status {status} before it was ready.",
+            hint=(f"For details, see the log: {log}"),
         )
     error = line["error"]
     refusal = Refused(error["code"], error["message"], hint=error["hint"])
@@ -97,8 +98,9 @@ def logout_warnings(root: Path = Path("/")) -> list[str]:
     if user in settings["KillExcludeUsers"].split():
         return []
     warning = (
-        "This machine ends your processes when you log out (KillUserProcesses in logind.conf), and so the node."
-        " To keep it running, run it as a service: see docs/operate.md."
+        "The node will stop when you log out, because this machine is configured to kill user processes at"
+        " logout (KillUserProcesses in logind.conf). To keep the node running, run it as a service. See"
+        " docs/operate.md."
     )
     return [warning] if kills else []
 
@@ -129,10 +131,13 @@ def stop_node(home: Home) -> bool:
         was_running = True
         if time.monotonic() > deadline:
             cure = (
-                f"`kill -9 {pid}` ends it at once" if pid else "it does not answer, and may still be starting"
+                f"To force it to stop, run `kill -9 {pid}`."
+                if pid
+                else "It is not responding and may still be starting."
             )
             raise NodeUnreachableError(
-                f"the node of {home.path} still runs after {STOP_S:g} s", hint=f"read its log; {cure}"
+                f"The node in {home.path} is still running after {STOP_S:g} seconds.",
+                hint=(f"Check the node's log. {cure}"),
             )
         if pid is None:
             pid = _signal_listener(home)
@@ -147,13 +152,16 @@ def _signal_listener(home: Home) -> int | None:
         return None
     if pid <= 0:
         raise ConfigError(
-            f"the node of {home.path} was not stopped, because its process is not known here. It may run in another"
-            " container, or hang. Stop it where it was started"
+            f"Could not stop the node in {home.path}, because its process could not be identified. It may be"
+            " running in another container, or it may be unresponsive. Stop it from the environment where"
+            " it was started."
         )
     try:
         os.kill(pid, signal.SIGTERM)
     except ProcessLookupError:
         return None
     except PermissionError as exc:
-        raise ConfigError(f"the node of {home.path} runs as another user. Stop it as that user") from exc
+        raise ConfigError(
+            f"The node in {home.path} is running as a different user. Run this command as that user."
+        ) from exc
     return pid

@@ -13,6 +13,7 @@ from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import Verbatim, local_home
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
+from comity.node.cli.terminal.words import counted
 from comity.node.clock import SystemClock
 
 if TYPE_CHECKING:
@@ -20,15 +21,15 @@ if TYPE_CHECKING:
 
 app = new_app()
 
-_MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "WRONG    ", "not tried": "not tried"}
+_MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "ERROR    ", "not tried": "skipped  "}
 
 
 @command(app, "doctor", "comity node doctor", "comity node doctor --home HOME --json")
 def doctor(at: CommonOptions) -> None:
-    """Find problems of a node and its directory, and print the command that fixes each. Nothing is changed.
+    """Diagnose problems with a node and its directory, and suggest commands to fix them.
 
-    The command works whether the node runs or not. If it does not run, the checks that need it are reported as not
-    tried. Status 1 if something is wrong; a warning alone gives 0.
+    This command does not change anything. If the node is not running, checks that require it are reported as
+    skipped. Exits with status 1 if any check finds an error. Warnings alone do not affect the exit status.
     """
     from comity.node.home.home import find_home
     from comity.node.maintenance.doctor import examine
@@ -49,4 +50,8 @@ def _say(out: Console, findings: list[DoctorFinding]) -> None:
         if finding.command and finding.verdict != "ok":
             out.print(Verbatim(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]
-    out.print(", ".join(f"{verdicts.count(kind)} {kind}" for kind in ("wrong", "warning", "not tried")) + ".")
+    errors, warnings = (
+        counted(verdicts.count("wrong"), "error"),
+        counted(verdicts.count("warning"), "warning"),
+    )
+    out.print(f"{errors}, {warnings}, {verdicts.count('not tried')} skipped.")

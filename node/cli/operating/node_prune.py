@@ -23,6 +23,22 @@ DAYS_MIN: Final = 30
 """An undecided intent is asked for during a week, and a permit is used within an hour."""
 MIB: Final = 1_048_576
 ASSETS_SHOWN: Final = 5
+OutOfDateOption = Annotated[
+    Path | None,
+    option(
+        "STORE",
+        "Delete data in this directory or DuckDB file that a withdrawal has made out of date, instead"
+        " of pruning records.",
+    ),
+]
+SnapshotsOption = Annotated[
+    str,
+    option(
+        "TABLE",
+        "Delete old snapshots of this Delta table (a directory or URL) or Iceberg table, instead of"
+        " pruning records.",
+    ),
+]
 
 
 @command(
@@ -37,52 +53,53 @@ def prune(
     at: CommonOptions,
     older_than: Annotated[
         int | None,
-        number(DAYS_MIN, 36_500, "Only decisions that are older than this.", "--older-than", metavar="DAYS"),
-    ] = None,
-    out_of_date: Annotated[
-        Path | None,
-        option(
-            "STORE",
-            "Instead, delete what a withdrawal has put out of date in this folder or DuckDB file.",
+        number(
+            DAYS_MIN, 36_500, "Remove decisions older than this many days.", "--older-than", metavar="DAYS"
         ),
     ] = None,
-    snapshots: Annotated[
-        str,
-        option(
-            "TABLE",
-            "Instead, delete the old snapshots of this Delta table (a folder or URL) or Iceberg table.",
-        ),
-    ] = "",
-    asset: Annotated[str, option("ASSET", "With --snapshots: the asset that the table holds.")] = "",
+    out_of_date: OutOfDateOption = None,
+    snapshots: SnapshotsOption = "",
+    asset: Annotated[str, option("ASSET", "With --snapshots, the asset that is stored in the table.")] = "",
     catalog: Annotated[
-        str, option("NAME", "With --snapshots: the Iceberg catalog, as pyiceberg's settings name it.")
+        str,
+        option("NAME", "With --snapshots, the name of the Iceberg catalog in your PyIceberg configuration."),
     ] = "",
-    yes: Annotated[bool, flag("--yes", "Remove the records or files without asking.")] = False,
+    yes: Annotated[
+        bool, flag("--yes", "Remove the records or files without prompting for confirmation.")
+    ] = False,
 ) -> None:
-    """Remove the records of old decisions from the store of a stopped node.
+    """Remove old decision records, out-of-date data, or old table snapshots.
 
-    The command first says what it removes, and asks on a terminal. Without a terminal it removes nothing unless you
-    add --yes. While the node runs, the command only says what it could remove. Current versions, their ancestors and
-    every proof of them stay, and so do all records that count against others. Assets that read their own past keep
-    all of it. The node signs a record of the pruning first, which `comity audit` shows.
+    With --older-than, the command removes records of old decisions from a stopped node's store. It shows what
+    will be removed and prompts for confirmation. In a script, nothing is removed unless you pass --yes. If
+    the node is running, the command only reports what could be removed.
 
-    With --out-of-date the node has to run. No record is removed, and the node signs each deletion for the partners.
+    Current asset versions, their ancestors, and the records that prove them are always retained, as are all
+    records that serve as evidence against others. Assets that read their own earlier versions retain their
+    entire history. Before pruning, the node signs a record of the operation, which appears in `comity audit`.
 
-    With --snapshots the node has to run, too. The command deletes old snapshots, tags, logs and files in the table's
-    folder, and searches the rest. It deletes nothing unless the folder lists every current file. The exit status is 1
-    if withheld data stay, if the table differs from its record, or if old files may stay outside of the folder or as
-    object versions.
+    With --out-of-date, the node must be running. The command deletes data rather than records, and the node
+    signs a record of each deletion for your partners.
+
+    With --snapshots, the node must also be running. The command deletes old snapshots, tags, logs, and files
+    from the table's directory, and then scans the remaining files for withheld data. Nothing is deleted
+    unless every current file appears in the directory listing. Exits with status 1 if withheld data remains,
+    if the table does not match its record, or if old files may remain outside the directory or as object
+    versions.
     """
     if [older_than is not None, out_of_date is not None, bool(snapshots)].count(True) != 1:
-        raise typer.BadParameter("give either --older-than or --out-of-date or --snapshots")
+        raise typer.BadParameter("Specify exactly one of --older-than, --out-of-date, or --snapshots.")
     if snapshots and not asset:
-        raise typer.BadParameter("--snapshots needs --asset, whose permit says which data are withheld")
+        raise typer.BadParameter(
+            "--snapshots requires --asset, because the asset's permit determines which data is withheld."
+        )
     if (asset or catalog) and not snapshots:
-        raise typer.BadParameter("--asset and --catalog need --snapshots")
+        raise typer.BadParameter("--asset and --catalog require --snapshots.")
     if snapshots:
         if not all(map(find_spec, ("pandas", "pyarrow", "pyiceberg" if catalog else "deltalake"))):
             raise ConfigError(
-                f"--snapshots needs the extras `tables` and `{'iceberg' if catalog else 'delta'}`: install them"
+                f"--snapshots requires the `tables` and `{'iceberg' if catalog else 'delta'}` extras."
+                " Install them and try again."
             )
         from comity.node.cli.operating.node_prune_snapshots import prune_snapshots
 
@@ -107,7 +124,8 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
     with open_store(path) as store:
         if yes and not store.is_free:
             raise ConfigError(
-                "the node runs, so nothing was removed: stop it first, and start it again afterwards"
+                "Nothing was removed, because the node is running. Stop the node, run this command again,"
+                " and then restart the node."
             )
         with work("reading the store", as_json=at.as_json) as shown:
             planned = plan(store, before, shown.told)
@@ -123,34 +141,39 @@ def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
         if not at.as_json:
             _say(Console(), value)
         if not yes and not (at.can_ask and planned.records and store.is_free):
-            left = f"Nothing was removed. To remove them, {'add --yes' if store.is_free else 'stop the node first'}."
+            left = (
+                "Nothing was removed. To remove these records,"
+                f" {'add --yes' if store.is_free else 'stop the node first'}."
+            )
             end = left if planned.records else "There is nothing to remove."
             show_lines(value, at.as_json, end)
             return
         if not yes:
-            require_yes("Remove them?")
+            require_yes("Remove these records?")
         with work("removing records", as_json=at.as_json):
             compacted = prune_stopped(home, store, planned)
     value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}
     done = "Removed." if planned.records else "There was nothing to remove."
-    lines = [f"{done} The store has {value['store_bytes'] / MIB:.1f} MiB now."]
+    lines = [f"{done} The store is now {value['store_bytes'] / MIB:.1f} MiB."]
     if not compacted:
         lines.append(
-            "The disk has too little room to make the file smaller. New records fill the free space in it."
+            "There is not enough free disk space to compact the store file. New records will reuse the"
+            " space freed inside it."
         )
     show_lines(value, at.as_json, *lines)
 
 
 def _say(out: Console, value: dict[str, Any]) -> None:
     out.print(
-        f"{counted(value['decisions'], 'decision')} from before {when(value['before'])} can go:"
-        f" {counted(value['records'], 'record')} with {value['bytes'] / MIB:.1f} MiB."
+        f"{counted(value['decisions'], 'decision')} from before {when(value['before'])} can be removed"
+        f" ({counted(value['records'], 'record')}, {value['bytes'] / MIB:.1f} MiB)."
     )
-    out.print(f"{counted(value['decisions_stay'], 'decision')} from before that time must stay.")
+    out.print(f"{counted(value['decisions_stay'], 'decision')} from before that time must be retained.")
     versions = list(value["versions_stay"].items())
     if versions:
         out.print(
-            "Old versions that stay, because they are the newest two of an asset, or others were derived from them:"
+            "These old versions are retained because they are among an asset's two latest versions, or"
+            " because other versions were derived from them:"
         )
     for asset, count in versions[:ASSETS_SHOWN]:
         out.print(f"  {asset}: {counted(count, 'version')}")

@@ -29,11 +29,12 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
     """List the files or tables, ask, delete exactly these, and have the node sign each deletion."""
     if not store.exists():
         raise ConfigError(
-            f"--out-of-date: {store} is not a folder or a file. Give `base` or `database` of the IO manager"
+            f"--out-of-date: {store} does not exist. Specify the IO manager's `base` directory or `database`"
+            " file."
         )
     hand, thing = at.hand(), "file" if store.is_dir() else "table"
     client, own = hand.bridge(), hand.config().member
-    with work(f"looking for the {thing}s", as_json=at.as_json):
+    with work(f"searching for out-of-date {thing}s", as_json=at.as_json):
         old = {key_of(version): version for version in client.out_of_date("store")}
         old_files = _find_out_of_date(store.absolute(), client, old)
     due = [held for held in old_files if not held.doubt and (held.places() or not held.version.is_deleted)]
@@ -53,15 +54,18 @@ def delete_old_files(at: CommonOptions, store: Path, *, yes: bool) -> None:
         _say(Console(), value, own)
     if due and (yes or at.can_ask):
         if not yes:
-            require_yes(f"Delete these {thing}s, and tell the partners?")
+            require_yes(f"Delete these {thing}s and notify your partners?")
         with work(f"deleting {thing}s", as_json=at.as_json) as shown:
             deleted = _delete(client, due, shown.told)
         line = (
-            f"Deleted {counted(deleted, thing)}. The node has signed that for {counted(len(due), 'version')}."
+            f"Deleted {counted(deleted, thing)}. The node signed deletion records for"
+            f" {counted(len(due), 'version')}."
         )
         show_lines(value | {"removed": True}, at.as_json, line, NOT_REACHED)
     else:
-        show_lines(value, at.as_json, "Nothing was deleted. To delete them, add --yes." if due else "")
+        show_lines(
+            value, at.as_json, "Nothing was deleted. To delete the listed data, add --yes." if due else ""
+        )
     if value["left"]:
         raise typer.Exit(NEGATIVE)
 
@@ -94,10 +98,10 @@ def _say(out: Console, value: dict[str, Any], own: str) -> None:
     rows = (
         (own_name(slot_of(version["asset"], version["partition"]), own), version["generation"], file)
         for version in value["versions"]
-        for file in version["files"] or ["none is left here"]
+        for file in version["files"] or ["no files remain in this store"]
     )
-    table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This store has nothing that is out of date.")
+    table(out, ("OUT OF DATE", "GENERATION", "FILE"), rows, "This store contains no out-of-date data.")
     for entry in value["left"]:
-        out.print(f"Not deleted: {entry}.")
+        out.print(f"Not deleted: {entry}")
     for entry in value["elsewhere"]:
-        out.print(f"{own_name(entry, own)} has versions that are out of date, and is not in this store.")
+        out.print(f"{own_name(entry, own)} has out-of-date versions, but they are not in this store.")

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
     from comity.node.client.reason_answers import ReasonIntent
     from comity.node.client.version_answers import MadeVersion
 
-_RECORD_IT: Final = "run `comity adopt`, or append an empty table with `comity.step`"
+_RECORD_IT: Final = (
+    "record the table's current state by running `comity adopt` or appending an empty table with"
+    " `comity.step`"
+)
 
 
 def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, yes: bool) -> None:
@@ -67,7 +70,10 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     has_past = bool(old or history.snapshots or history.tags)
     if not at.as_json:
         tags = "".join(f", the tag {tag}" for tag in history.tags)
-        past = f"{counted(history.snapshots, 'old snapshot')}{tags} and {counted(len(old), 'file')} can go"
+        past = (
+            f"{counted(history.snapshots, 'old snapshot')}{tags} and {counted(len(old), 'file')} can be"
+            " deleted"
+        )
         Console().print(f"In {history.lake.name}, {past if has_past else 'there is nothing to remove'}.")
     removes = has_past and (yes or at.can_ask)
     if is_recorded is False:
@@ -77,8 +83,8 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     if value["outside"]:
         removes = False
     if removes and not yes:
-        require_yes("Delete them? Nobody can read the earlier versions afterwards.")
-    with _library_errors(name), work("searching files", as_json=at.as_json) as shown:
+        require_yes("Delete them? Earlier versions of the table will no longer be readable.")
+    with _library_errors(name), work("scanning files", as_json=at.as_json) as shown:
         if removes:
             old, history = history.remove(shown.told), opened()
         withheld = list(map(column_as_written, _beyond_permit(versions[0]) if versions else ()))
@@ -158,7 +164,10 @@ def _permits(at: CommonOptions, asset: str, versions: list[MadeVersion]) -> list
         ]
         permits.append(PermittedOutput(version["asset"], "", "restrict", columns, not keys, terms, keys))
     if not permits:
-        raise ConfigError(f"--asset: {asset} has no record, and no policy permits it. Name the table's asset")
+        raise ConfigError(
+            f"--asset: {asset} has no records and is not permitted by any policy. Specify the asset that is"
+            " stored in the table."
+        )
     return permits
 
 
@@ -181,8 +190,9 @@ def _library_errors(name: str) -> Generator[None]:
         raise
     except Exception as exc:  # noqa: BLE001  # each library has its own errors, and their text may hold values
         raise ConfigError(
-            f"{name}, or a table that may share its files, cannot be read or changed ({type(exc).__name__}). Check"
-            " your rights and the tables' logs, and run the command again"
+            f"Could not read or modify {name}, or another table that may share its files"
+            f" ({type(exc).__name__}). Check your permissions and the tables' transaction logs, and then try"
+            " again."
         ) from None
 
 
@@ -191,30 +201,36 @@ def _say(out: Console, value: dict[str, Any], asset: str, *, has_past: bool) -> 
         out.print(f"Deleted {counted(len(value['files']), 'file')}.")
     elif value["recorded"] is False:
         out.print(
-            f"Nothing was deleted: the table is not the recorded version of {asset}. First {_RECORD_IT}."
+            f"Nothing was deleted, because the table does not match the recorded version of {asset}. First,"
+            f" {_RECORD_IT}."
         )
     elif value["outside"]:
         out.print(
-            f"Nothing was deleted: old snapshots name {counted(len(value['outside']), 'file')} outside of the table's"
-            " folder. Delete those that no other table needs, and prune again. Or prune the table with its own engine."
+            f"Nothing was deleted, because old snapshots reference {counted(len(value['outside']), 'file')}"
+            " outside the table's directory. Delete any of those files that no other table needs, and then"
+            " prune again. Alternatively, prune the table with its own engine."
         )
     elif has_past:
-        out.print("Nothing was deleted. To delete them, add --yes.")
-    out.print(f"Searched the {counted(value['searched'], 'file')} with rows or statistics that stay.")
+        out.print("Nothing was deleted. To delete the old snapshots and files, add --yes.")
+    out.print(f"Scanned {counted(value['searched'], 'remaining file')} containing rows or statistics.")
     if not value["findings"]:
-        partly = "These files passed, but the search is incomplete."
-        out.print(partly if value["not_searched"] else "Comity found no withheld data there.")
+        partly = "No withheld data was found in those files, but the scan was incomplete."
+        out.print(partly if value["not_searched"] else "No withheld data was found in those files.")
     for is_current, remedy in dict.fromkeys(map(itemgetter("current", "remedy"), value["findings"])):
         alike = (finding for finding in value["findings"] if finding["remedy"] == remedy)
         rows = (
-            (finding["file"], ", ".join(finding["columns"]) or "perhaps deleted rows") for finding in alike
+            (finding["file"], ", ".join(finding["columns"]) or "may contain deleted rows")
+            for finding in alike
         )
         table(out, ("CURRENT FILE" if is_current else "FILE", "WITHHELD DATA"), rows, "")
         if is_current:
-            out.print(f"To rewrite: {remedy}", f"Then {_RECORD_IT}, and prune again.")
+            out.print(f"To rewrite these files: {remedy}", f"Then {_RECORD_IT}, and prune again.")
         else:
             out.print(remedy)
     for file in value["not_searched"]:
-        out.print(f"Not searched: {file}")
+        out.print(f"Not scanned: {file}")
     if value["not_checked"]:
-        out.print(f"Only a step checks the current rows against {', '.join(value['not_checked'])}.")
+        out.print(
+            f"The current rows were not checked against {', '.join(value['not_checked'])}. That check"
+            " happens only when a step runs."
+        )

@@ -40,18 +40,20 @@ def status(
     until: Annotated[
         Literal["quorum", "all"] | None,
         typer.Option(
-            help="Wait until the node runs and votes, and a quorum or all members are reachable. Status 1 if that"
-            " takes too long."
+            help=(
+                "Wait until the node is running and voting, and either a quorum or all members are"
+                " reachable. Exits with status 1 on timeout."
+            )
         ),
     ] = None,
     within: Annotated[
-        float, number(0.0, WITHIN_S_MAX, "Wait at most this long, with --until.", metavar="SECONDS")
+        float, number(0.0, WITHIN_S_MAX, "With --until, the maximum time to wait.", metavar="SECONDS")
     ] = 30.0,
 ) -> None:
-    """Show the state of the node: which members it reaches, whether a decision is possible, and what is open.
+    """Show the node's status: reachable members, quorum availability, and open intents.
 
-    To use the command as a health check, pass only `--json`. It then succeeds as long as the node responds, with any
-    number of coalitions and even without a quorum.
+    To use the command as a health check, pass only `--json`. It then succeeds as long as the node responds,
+    with any number of coalitions and even without a quorum.
     """
     from comity.node.client import NodeError
     from comity.node.core.covered_assets import OUT
@@ -72,7 +74,7 @@ def status(
     def say(out: Console) -> None:
         _say_status(out, view)
         for coalition in view.get("coalitions_out", ()):
-            out.print(f"The coalition {coalition['name']} is out: {coalition['problem']}.")
+            out.print(f"Coalition {coalition['name']} is unavailable: {coalition['problem']}")
         if until is not None and is_late:
             _say_late(out, view, until)
 
@@ -119,8 +121,8 @@ def awaited_status(
             # The user may have started the node a moment ago.
             if late and until is not None and isinstance(exc, NodeStartingError):
                 raise NodeStartingError(
-                    f"not reached within {within_s:g} s: {exc.message}",
-                    hint="a node starts slowly on a busy machine. Wait longer, with --within",
+                    f"Timed out after {within_s:g} seconds: {exc.message}",
+                    hint="A node can be slow to start on a busy machine. Use --within to wait longer.",
                 ) from None
             if late:
                 raise
@@ -128,7 +130,7 @@ def awaited_status(
         else:
             if late or until is None or _is_reached(state, until) or not _is_member(state):
                 return state
-            on_wait(_wait_reason(state, until))
+            on_wait(f"waiting: {_wait_reason(state, until)}")
         time.sleep(POLL_S)
 
 
@@ -152,79 +154,81 @@ def _is_reached(status: NodeStatus, until: str) -> bool:
 
 def _wait_reason(status: NodeStatus, until: str) -> str:
     if not status["governance_complete"]:
-        return "waiting for taxonomy and policies"
+        return "the node has not received the taxonomy and policies yet"
     if _is_set_back(status):
-        return "waiting: the node's disk was set back, so no decision is possible"
+        return "the node's disk was reverted to an earlier state, so no decisions can be made"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
-        return "waiting: members cannot meet, so no decision is possible"
+        return "some members cannot connect to each other, so no decisions can be made"
     wanted = status["quorum"] if until == "quorum" else len(status["members"])
     if status["reachable"] < wanted:
-        return f"waiting: {counted(status['reachable'], 'member')} reachable, {wanted} are needed"
+        return f"{counted(status['reachable'], 'member')} reachable, {wanted} required"
     if until == "quorum" and not status["quorum_reachable"]:
-        return f"waiting: {_votes_missing(status)}"
-    return "waiting: the node reads the records of other members, and does not vote yet"
+        return _votes_missing(status)
+    return "the node is still syncing records from other members and cannot vote yet"
 
 
 def _quorum_in_words(status: NodeStatus) -> str:
     if status["quorum_reachable"]:
         return "quorum available"
     if status.get("undecidable") and status["reachable"] >= status["quorum"]:
-        return "no decision is possible"
-    return "no quorum is reachable" if status["reachable"] < status["quorum"] else _votes_missing(status)
+        return "no decisions can be made"
+    return "quorum unavailable" if status["reachable"] < status["quorum"] else _votes_missing(status)
 
 
 def _votes_missing(status: NodeStatus) -> str:
     """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
     silent = [peer["member"] for peer in status["members"] if peer["connected"] and not peer["counted"]]
-    return f"the votes of {', '.join(silent)} do not count, so nothing can be decided"
+    return f"votes from {', '.join(silent)} are not being counted, so no decisions can be made"
 
 
 def _say_late(out: Console, status: NodeStatus, until: str) -> None:
     """Say why the node is not as wanted yet, and what to do next."""
     if not _is_member(status):
         return
-    out.print(f"Not reached in time: {_wait_reason(status, until).removeprefix('waiting: ')}.")
+    out.print(f"Timed out: {_wait_reason(status, until)}.")
     away = [member["member"] for member in status["members"] if not member["connected"]]
     is_in_reach = status["reachable"] >= status["quorum"]
     if is_in_reach and (status.get("undecidable") or (until == "quorum" and not status["quorum_reachable"])):
-        out.print("The reason, and what to do: comity node status")
+        out.print("To see the cause and how to fix it, run:", "  comity node status")
     elif away:
-        out.print(f"Ask {', '.join(away)} whether their nodes run: comity node status")
-        out.print("If they do, look for the cause here and there: comity node doctor")
+        out.print(f"Ask {', '.join(away)} to check that their nodes are running:", "  comity node status")
+        out.print("If they are running, diagnose the problem on both sides with:", "  comity node doctor")
     else:
         out.print(
-            f"All members are reachable, so wait longer: comity node status --until {until} --within 300"
+            "All members are reachable, so try waiting longer:",
+            f"  comity node status --until {until} --within 300",
         )
 
 
 def _why_no_vote(others: int) -> str:
     """Say why a member's node does not vote yet. `others` are the members whose records it needs."""
     if not others:
-        return "The node has just started, and votes in a few seconds."
+        return "The node has just started and will begin voting in a few seconds."
     return (
-        f"The node does not vote yet: first it reads the records of {counted(others, 'other member')}. It never votes"
-        " on requests from before it began."
+        f"The node cannot vote until it has synced records from {counted(others, 'other member')}. It will"
+        " not vote on requests made before it started."
     )
 
 
 def _say_obstacles(out: Console, status: NodeStatus) -> None:
     if status.get("undecidable"):
-        out.print(f"No decision is possible: {status['undecidable']}.")
+        out.print(f"No decisions can be made: {status['undecidable']}")
     for sentence in status.get("meeting", ()):
-        out.print(f"Connections: {sentence}.")
+        out.print(f"Connections: {sentence}")
     if not status["votes"] and not _is_set_back(status):
         out.print(_why_no_vote(status["quorum"] - 1))
     if not status["governance_complete"]:
-        out.print("The taxonomy or the policies have not arrived yet: nothing can be judged.")
+        out.print("The node has not received the taxonomy or policies yet, so it cannot evaluate any steps.")
     if not status["engine_accepted"]:
         out.print(
-            "This version judges by an engine that the coalition does not accept: its votes do not count."
+            "This version of Comity uses a policy engine that the coalition does not accept, so this node's"
+            " votes are ignored."
         )
 
 
 def _how_reached(member: MemberStatus) -> str:
     if relay := member.get("relay"):
-        return f"through {relay}"
+        return f"via {relay}"
     return "this node" if member["self"] else "yes" if member["connected"] else "no"
 
 
@@ -232,16 +236,16 @@ def _say_status(out: Console, status: NodeStatus) -> None:
     out.print(f"{status['node']} has been running since {when(status['started'])}")
     if not _is_member(status):
         out.print(
-            f"{status['member']} is not a member of {status['coalition_name']} in epoch"
-            f" {status['epoch']}. Its node shows"
-            " and exports what it has, and takes part in no decision.",
-            "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE",
+            f"{status['member']} is not a member of {status['coalition_name']} in epoch {status['epoch']}."
+            " The node can still show and export its existing records, but it does not vote.",
+            "To rejoin, send your card file to a member and ask them to run:",
+            "  comity coalition admit CARD --out FILE",
         )
         return
     out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
     out.print(
-        f"{status['reachable']} of {len(status['members'])} members reachable, a quorum is {status['quorum']}:"
-        f" {_quorum_in_words(status)}."
+        f"{status['reachable']} of {len(status['members'])} members reachable ({status['quorum']} required"
+        f" for a quorum): {_quorum_in_words(status)}."
     )
     _say_obstacles(out, status)
     table(
@@ -251,7 +255,7 @@ def _say_status(out: Console, status: NodeStatus) -> None:
             (
                 member["member"],
                 _how_reached(member),
-                when(member["since"]) if member["since"] else "never since this node began",
+                when(member["since"]) if member["since"] else "not seen since this node started",
                 # A node that was not restarted since the upgrade may not say it.
                 ", ".join(member.get("versions", ())) or "unknown",
             )
@@ -265,12 +269,14 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         if not (member["connected"] or member["problem"] or member.get("dials_out"))
     ]
     if away:
-        out.print(f"Ask {' and '.join(away)} whether the node runs.")
-        out.print("If its address has changed, join with the coalition.toml in its node directory:")
+        out.print(f"Ask {' and '.join(away)} to check that their node is running.")
+        out.print(
+            "If a member's address has changed, get the coalition.toml file from its node directory and run:"
+        )
         out.print("  comity coalition join FILE")
     for member in status["members"]:
         if member["problem"]:
-            out.print(f"{member['member']}: {member['problem']}.")
+            out.print(f"{member['member']}: {member['problem']}")
             if member["cure"]:
                 out.print(f"  {member['cure']}")
         if member["misbehaviour"]["count"]:
@@ -281,37 +287,46 @@ def _say_status(out: Console, status: NodeStatus) -> None:
     for problem in (
         problem for problem in status.get("problems", ()) if problem["check"] not in _PRINTED_APART
     ):
-        out.print(f"Problem: {problem['sentence']}.")
+        out.print(f"Problem: {problem['sentence']}")
         if problem["command"]:
             out.print(f"  {problem['command']}")
     if log := status.get("log"):
         _say_log(out, log)
     listed = ", ".join(f"{count} {standing}" for standing, count in status["intents"].items())
-    out.print(f"Own intents: {listed or 'none'}.")
+    out.print(f"Your organization's intents: {listed or 'none'}.")
     for waits in status["waiting"]:
         needs = " and ".join(term(need) for need in waits["needs"])
         out.print(
             f"  {short(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
-            + (f"; needs {needs}" if needs else "")
+            + (f"; requires {needs}" if needs else "")
         )
     if status["waiting"]:
-        out.print("`comity waiting` says why, and what to do.")
+        out.print("Run `comity waiting` to see why these intents are waiting and what to do.")
 
 
 def _say_log(out: Console, log: LogStatus) -> None:
-    out.print(f"Log: {log['summary']}.")
+    out.print(f"Log: {log['summary']}")
     if failing := [f"{row['witness']} ({row['problem']})" for row in log["witnesses"] if row["problem"]]:
-        out.print(f"Witnesses that do not cosign: {', '.join(failing)}.")
+        out.print(f"Witnesses that are not cosigning the log: {', '.join(failing)}.")
 
 
 def _say_misbehaviour(out: Console, member: str, misbehaviour: Misbehaviour, *, counted: bool) -> None:
     proofs = misbehaviour["proofs"]
     rules = ", ".join(sorted({proof["rule"] for proof in proofs}))
-    held = "1 proof is held" if misbehaviour["count"] == 1 else f"{misbehaviour['count']} proofs are held"
+    held = (
+        "This node has 1 proof"
+        if misbehaviour["count"] == 1
+        else f"This node has {misbehaviour['count']} proofs"
+    )
     if not counted and rules != "two_histories":
-        held += "; its votes do not count towards a quorum until the next configuration version"
-    out.print(f"{member} has provably contradicted itself ({rules}): {held}.")
+        held += (
+            ". The member's votes do not count toward a quorum until the next configuration version (epoch)"
+        )
+    out.print(f"{member} has signed contradictory records ({rules}). {held}.")
     if "two_histories" in misbehaviour:
-        out.print(f"{misbehaviour['two_histories']}.")
+        out.print(f"{misbehaviour['two_histories'].removesuffix('.')}.")
     first = short(proofs[0]["id"])
-    out.print(f"To let anybody verify this: comity lineage export {first} --out proof.bundle")
+    out.print(
+        "To export a proof that anyone can verify, run:",
+        f"  comity lineage export {first} --out proof.bundle",
+    )

@@ -15,18 +15,25 @@ app = new_app()
 def page(
     at: CommonOptions,
     look_only: Annotated[
-        bool, flag("--look-only", "Give read-only access: the browser cannot submit signed records.")
+        bool, flag("--look-only", "Grant read-only access, so that the browser cannot submit signed records.")
     ] = False,
 ) -> None:
-    """Print a link to the node's web page, which shows waiting steps, decisions and connected members.
+    """Print a login link for the web UI, which shows waiting steps, decisions, and connected members.
 
-    The link gives access to one browser, once, within two minutes. The session lasts eight hours, or as many as
-    `session_hours` in the table `page` of node.toml says. The node serves the page if `listen` is set there. Other
-    machines reach it through a proxy: set `address` in the same table to the proxy's address. The session signs
-    nothing: a person signs an approval in the browser with their own key.
+    The link can be used once, in one browser, and expires after two minutes. The session lasts eight hours
+    unless you change `session_hours` in the `page` table of node.toml.
+
+    The node serves the web UI only if `listen` is set in that table. To access it from other machines, use a
+    reverse proxy and set `address` in the same table to the proxy's address.
+
+    The session itself cannot sign anything. Approvers sign in the browser with their own keys.
     """
     hand = at.hand()
     link = (hand.reader() if look_only else hand.operator()).page_link()
-    does = "it can only look" if link["role"] == "reader" else "it can look, and submit what is signed there"
-    advice = f"Open it within {link['seconds']} seconds. It works for one browser, once; {does}."
+    does = (
+        "The session is read-only"
+        if link["role"] == "reader"
+        else "The session can view records and submit records signed in the browser"
+    )
+    advice = f"Open this link within {link['seconds']} seconds. It can be used once, in one browser. {does}."
     show_lines(link, at.as_json, link["link"], advice)

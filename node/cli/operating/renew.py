@@ -19,33 +19,44 @@ def renew(
         list[str] | None,
         argument(
             "[NAME]...",
-            "Further things to renew, each by its id or name in the list. `all` names all that are listed.",
+            "Additional items to renew, by the ID or name shown in the list. Pass `all` to renew every"
+            " listed item.",
         ),
     ] = None,
     let_end: Annotated[
-        bool, flag("--let-end", "Renew nothing, and stop the warnings about the named things.")
+        bool,
+        flag("--let-end", "Silence expiration warnings for the specified items instead of renewing them."),
     ] = False,
     key: Annotated[
-        Path | None, option("FILE", "The private key of a delegator, reviewer or approver.", "--key")
+        Path | None,
+        option("FILE", "Private key of the delegator, reviewer, or approver who signed the item.", "--key"),
     ] = None,
     check: Annotated[
-        bool, flag("--check", "Only list, and end with status 1 if something ends soon or has ended.")
+        bool,
+        flag(
+            "--check",
+            "List items without renewing them. Exits with status 1 if any item has expired or expires soon.",
+        ),
     ] = False,
-    yes: Annotated[bool, flag("--yes", "Do not ask.")] = False,
+    yes: Annotated[bool, flag("--yes", "Do not prompt for confirmation.")] = False,
 ) -> None:
-    """Renew what ends within 30 days or has ended, in all coalitions, on the same terms and for as many days.
+    """Renew items in all coalitions that have expired or will expire within 30 days.
 
-    By default it renews the node's certificate and credential, and your standing consents. Other things are renewed if
-    you name them. Nothing that was revoked is renewed. The node may run or be stopped, and needs no restart.
+    Each item is renewed with the same terms and duration. By default, the command renews the node's
+    certificate and credential, and your standing consents. To renew other items, pass their names or IDs.
+    Revoked items are never renewed. The node can be running or stopped, and does not need to be restarted.
 
-    A delegation, a code review or a person's approval needs --key, with the key that signed it.
+    To renew a delegation, a code review, or a person's approval, pass the key that signed it with --key.
     """
     from comity.node.cli.operating.renew_course import renew_endings
 
     if check and (yes or let_end or names):
-        raise ConfigError("--check only lists, and cannot be combined with names, --let-end or --yes")
+        raise ConfigError(
+            "--check only lists items, so it cannot be combined with item names, --let-end, or --yes."
+        )
     if let_end and not names:
         raise ConfigError(
-            "name the things that may end, by their ids or names in the list of `comity renew --check`"
+            "--let-end requires the ID or name of at least one item. To list expiring items, run:",
+            command="comity renew --check",
         )
     renew_endings(at, names or [], key, lets_end=let_end, check=check, yes=yes)

@@ -29,6 +29,7 @@ from comity.node.signing.hand import Hand, is_id, is_prefix, now
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
 from comity.protocol.writing.envelope import SignedRecord
 
+_ACTION_LABELS: Final = {"renew": "renew", "let end": "let expire", "none": "skip unless specified"}
 ALL: Final = "all"
 
 
@@ -68,11 +69,11 @@ def renew_endings(
     if not at.as_json:
         _say_plan(Console(), rows, known)
     if chosen and may_act and not yes:
-        things = counted(len(chosen), "thing")
+        things = counted(len(chosen), "item")
         require_yes(
-            f"Let {things} end, without further warnings?"
+            f"Let {things} expire without further warnings?"
             if lets_end
-            else f"Renew {things} on the same terms?"
+            else f"Renew {things} with the same terms?"
         )
     if may_act and lets_end:
         note_let_end(hand.home, (row.ending.id for row in chosen))
@@ -97,7 +98,10 @@ def _all_endings(hand: Hand, hands: Sequence[Hand]) -> tuple[list[_Row], bool, l
         except NodeNotRunningError:
             return _of_stopped_node(hand.home, hands)
         except NodeError as exc:
-            failures.append(f"the node does not say what ends in {name}: {exc.message}. Restart the node")
+            failures.append(
+                f"Could not get the expiring items in {name} from the node. Restart the node and try again."
+                f" Details: {exc.message}"
+            )
     return rows, True, failures
 
 
@@ -111,7 +115,7 @@ def _of_stopped_node(home: Home, hands: Sequence[Hand]) -> tuple[list[_Row], boo
         for within in hands:
             core, name = cores.get(within.coalition_id()), within.coalition().name
             if core is None:
-                failures.append(f"the coalition {name} cannot be opened. Run `comity node doctor`")
+                failures.append(f"Could not open coalition {name}. Run `comity node doctor` to find out why.")
             else:
                 rows += (_Row(within, name, ending) for ending in own_endings(core, for_renewal=True))
     return rows, False, failures
@@ -135,8 +139,9 @@ def _named(known: Sequence[_Row], name: str) -> list[_Row]:
     )
     if not rows:
         raise ConfigError(
-            f"nothing that can be renewed is called {name!r:.80}. It may have a successor already, be revoked, or last"
-            " less than a week. `comity renew --check` lists what ends"
+            f"No renewable item matches {name!r:.80}. It may have already been renewed or revoked, or its"
+            " lifetime may be less than a week. To list expiring items, run:",
+            command="comity renew --check",
         )
     return rows
 
@@ -170,11 +175,11 @@ def _renew_without_organization(row: _Row, key: Path | None, *, is_running: bool
     if row.ending.kind == "token":
         row.until = renewing.renew_token(row.hand, row.ending)
     elif not is_running:
-        raise ConfigError("it needs a running node. Start the node, and repeat this command")
+        raise ConfigError("The node must be running to renew this item. Start the node and try again.")
     elif row.ending.kind == "offer":
         row.until = renewing.renew_offer(row.hand, row.ending)
     elif key is None:
-        raise ConfigError("give the key that has signed it, with --key FILE")
+        raise ConfigError("Specify the key that signed this item with --key FILE.")
     else:
         record, row.until = renewing.renew_as_holder(row.hand, row.ending, key)
         row.successor = record.id.hex()
@@ -210,28 +215,31 @@ def _say_plan(out: Console, rows: Sequence[_Row], known: Sequence[_Row]) -> None
     later = min(
         (row.ending for row in known if row.ending.is_noticed), key=lambda ending: ending.ends, default=None
     )
-    upcoming = f" The next is {later.what}, on {minute(later.ends)}." if later is not None else ""
+    upcoming = (
+        f" The next item to expire is {later.what}, on {minute(later.ends)}." if later is not None else ""
+    )
     lines = (
         (
             row.ending.id[:12],
             row.ending.kind,
             row.ending.name,
             row.coalition if row.ending.coalition else "-",
-            f"{'ended ' if row.ending.ends <= now() else ''}{minute(row.ending.ends)}",
-            "only if named" if row.action == "none" else row.action,
+            f"{'expired ' if row.ending.ends <= now() else ''}{minute(row.ending.ends)}",
+            _ACTION_LABELS[row.action],
         )
         for row in rows
     )
     table(
         out,
-        ("ID", "KIND", "NAME", "COALITION", "ENDS", "ACTION"),
+        ("ID", "KIND", "NAME", "COALITION", "EXPIRES", "ACTION"),
         lines,
-        f"Nothing needs renewal now.{upcoming}",
+        f"Nothing needs to be renewed yet.{upcoming}",
     )
     if any((row.ending.kind, row.action) == ("offer", "renew") for row in rows):
         out.print(
-            "An offer with --cut gets a new data cut. If that adds only a few rows, many figures stay at your site:"
-            " `comity offer` counts the rows that wait."
+            "Renewing an offer created with --cut takes a new data cut, which includes the rows added since"
+            " the last one. If only a few rows were added, many aggregates will be withheld. Run `comity"
+            " offer` to see how many new rows are pending."
         )
 
 
@@ -240,19 +248,26 @@ def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_runni
         ending = row.ending
         what = f"{ending.what} in {row.coalition}" if ending.coalition else ending.what
         if row.is_done and row.action == "let end":
-            out.print(f"No further warning: {what}. Steps that need it still warn, and stop after its end.")
+            out.print(
+                f"Silenced expiration warnings for {what}. Steps that depend on it will still log warnings,"
+                " and will stop running once it expires."
+            )
         elif row.is_done:
-            successor = f" Its new id is {row.successor[:16]}." if ending.kind == "credential" else ""
-            out.print(f"Renewed {what}, until {minute(row.until)}.{successor}")
+            successor = f" Its new ID is {row.successor[:16]}." if ending.kind == "credential" else ""
+            out.print(f"Renewed {what} until {minute(row.until)}.{successor}")
         elif problem := row.problem or ending.obstacle:
-            out.print(f"Not renewed: {what}: {problem}.")
+            out.print(f"Could not renew {what}: {problem}")
         elif row.action == "none":
-            out.print(f"To renew {what}: {renewal_command(replace(ending, is_default=False), row.hand.home)}")
+            out.print(
+                f"To renew {what}, run:",
+                f"  {renewal_command(replace(ending, is_default=False), row.hand.home)}",
+            )
     if any(row.problem or (row.action == "none" and not row.ending.is_default) for row in rows):
-        out.print("If nobody needs one of them, let it end: comity renew --let-end ID")
+        out.print("If an item is no longer needed, you can let it expire:", "  comity renew --let-end ID")
     if not has_acted and any(row.action != "none" for row in rows):
-        out.print("Nothing was changed. Run `comity renew` at a terminal, or add --yes.")
+        out.print("Nothing was changed. Run `comity renew` in an interactive terminal, or add --yes.")
     if not is_running and any(row.is_done for row in rows):
         out.print(
-            f"The node is stopped. Start it: comity node start --detach --home {word(rows[0].hand.home.path)}"
+            "The node is not running. To start it, run:",
+            f"  comity node start --detach --home {word(rows[0].hand.home.path)}",
         )

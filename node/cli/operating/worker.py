@@ -18,10 +18,29 @@ from comity.protocol.writing.spelling import whole_pattern
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
 
-app = new_app("worker", "Let programs on other hosts, or of other users, run governed steps.")
+app = new_app("worker", "Manage tokens that let workers run governed steps on other hosts or as other users.")
 
 
-NameArgument = Annotated[str, argument("NAME", "The name of the worker, such as etl-1.")]
+NameArgument = Annotated[str, argument("NAME", "Name of the worker, such as etl-1.")]
+AssetsOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "Assets that the worker can materialize, such as released, 'reports/**' (everything under"
+        " reports), or '**' (all assets). Can be repeated.",
+    ),
+]
+AgentOption = Annotated[
+    bool,
+    flag(
+        "--agent",
+        "Issue a token that works only with `comity mcp`. Permissions are determined by the agent's key.",
+    ),
+]
+VariablesFileOption = Annotated[
+    Path | None,
+    option("FILE", "Write the environment variables to this file, which is readable only by you.", "--out"),
+]
 
 
 @command(
@@ -34,27 +53,19 @@ NameArgument = Annotated[str, argument("NAME", "The name of the worker, such as 
 def issue(
     at: CommonOptions,
     name: NameArgument,
-    asset: Annotated[
-        list[str] | None,
-        option(
-            "PATTERN", "Assets that it may materialize: released, 'reports/**' for all below, '**' for all."
-        ),
-    ] = None,
-    agent: Annotated[
-        bool, flag("--agent", "The token is only for `comity mcp`. The agent's key says what it may do.")
-    ] = False,
+    asset: AssetsOption = None,
+    agent: AgentOption = False,
     realm: Annotated[
-        str, option("REALM", "The environment in which it works: production, or preview/NAME.")
+        str, option("REALM", "Environment that the worker runs in: production or preview/NAME.")
     ] = "production",
-    days: Annotated[int, number(1, 3_650, "Days for which the token is valid.")] = 90,
-    out: Annotated[
-        Path | None, option("FILE", "Write the variables to this file, which only you can read.", "--out")
-    ] = None,
+    days: Annotated[int, number(1, 3_650, "Number of days until the token expires.")] = 90,
+    out: VariablesFileOption = None,
 ) -> None:
-    """Issue a token for a worker, and print the three variables with which it reaches this node.
+    """Issue a worker token and print the three environment variables needed to connect to this node.
 
-    The lines are ready for a file with variables, or for a secret of Kubernetes. The node must serve
-    workers: set `listen` in the table `workers` of its node.toml. The token is in force at once, and is shown only now.
+    You can use the output as an env file or to create a Kubernetes secret. The token is valid immediately and
+    is shown only once. To accept workers, the node must have `listen` set in the `workers` table of
+    node.toml.
     """
     from comity.node.home.address import bind_problem, host_and_port
     from comity.node.home.config import read_config
@@ -63,17 +74,17 @@ def issue(
     from comity.node.home.worker_tokens import issue as issue_token
 
     if bool(asset) == agent:
-        raise ConfigError("give either --asset PATTERN, for steps, or --agent, for `comity mcp`")
+        raise ConfigError("Specify either --asset PATTERN (to run steps) or --agent (to use `comity mcp`).")
     hand = at.hand()
     home = hand.home
     config = read_config(home.config)
     if not config.workers_listen:
         raise ConfigError(
-            f'this node serves no workers: set listen = "0.0.0.0:8411" and names = ["HOST"] under [workers] in'
-            f" {home.config}, and start the node again"
+            'This node is not configured to accept workers. Set listen = "0.0.0.0:8411" and names ='
+            f' ["HOST"] under [workers] in {home.config}, and then restart the node.'
         )
     if out is not None and out.exists():
-        raise ConfigError(f"{out}: this file exists already: remove it, or name another one")
+        raise ConfigError(f"{out} already exists. Delete it, or specify a different file.")
     assets, warnings = _patterns(hand, asset or [])
     now = int(time.time())
     ends = now + days * DAY_S
@@ -87,17 +98,17 @@ def issue(
 
     bounds = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
     lines = [
-        f"# Worker {name} of {config.member}: {bounds}, until {when(ends)}.",
+        f"# Worker {name} of {config.member}. Scope: {bounds}. Expires {when(ends)}.",
         *(f"{variable}={value}" for variable, value in variables.items()),
     ]
     value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": variables}
     value["warnings"] = warnings
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
-        lines = [f"{out} has the variables of {name}. The token is stored nowhere else."]
+        lines = [f"Wrote the variables for worker {name} to {out}. The token is not stored anywhere else."]
     if bind_problem(*host_and_port(config.workers_listen)) is None:
         # Standard output may be the file of the variables, so the line is a comment there.
-        idle = f"No node listens on {config.workers_listen} yet: start the node, or restart it."
+        idle = f"The node is not listening on {config.workers_listen} yet. Start or restart the node."
         lines.append(idle if out is not None else f"# {idle}")
     show_lines(value, at.as_json, *lines)
 
@@ -115,9 +126,10 @@ def _patterns(hand: Hand, typed: list[str]) -> tuple[tuple[str, ...], list[str]]
 
 @command(app, "check", "comity worker check")
 def check(*, as_json: JsonOption = False) -> None:
-    """Check that this worker reaches its node, with the three variables in its environment.
+    """Check that this worker can connect to its node using its three environment variables.
 
-    The command checks the node's certificate, and that the node accepts the token. It does not request a step.
+    The command verifies the node's certificate and checks that the node accepts the token. It does not run a
+    step.
     """
     from comity.node.client import NodeClient, worker_access
     from comity.node.client.connections import NODE_VARIABLE
@@ -125,20 +137,20 @@ def check(*, as_json: JsonOption = False) -> None:
     access = worker_access()
     if access is None:
         raise ConfigError(
-            f"{NODE_VARIABLE} is not set: this command runs in the environment of a worker, with the variables that"
-            " `comity worker issue` prints"
+            f"{NODE_VARIABLE} is not set. Run this command on the worker, with the environment variables"
+            " printed by `comity worker issue`."
         )
     member = NodeClient.of_worker(access).governed_assets().member
     show_lines(
         {"node": access.node, "member": member},
         as_json,
-        f"The node of {member} answers at {access.node}, and the token is in force.",
+        f"Connected to the node for {member} at {access.node}. The token is valid.",
     )
 
 
 @command(app, "list", "comity worker list", "comity worker list --json")
 def list_workers(at: CommonOptions) -> None:
-    """List the workers that have a token, with the assets that they may materialize, and until when."""
+    """List worker tokens, with the assets they can materialize and their expiration times."""
     from comity.node.home.worker_tokens import list_tokens
 
     now = int(time.time())
@@ -156,21 +168,24 @@ def list_workers(at: CommonOptions) -> None:
     show_rows(
         rows,
         at.as_json,
-        ("worker", "may materialize", "environment", "until"),
+        ("WORKER", "ASSETS", "ENVIRONMENT", "EXPIRES"),
         lambda row: (
             row["name"],
-            ", ".join(row["assets"]) or "nothing: it is for comity mcp",
+            ", ".join(row["assets"]) or "none (comity mcp only)",
             row["realm"],
-            when(row["ends"]) if row["in_force"] else f"ended {when(row['ends'])}",
+            when(row["ends"]) if row["in_force"] else f"expired {when(row['ends'])}",
         ),
-        "No worker has a token.",
+        "No worker tokens found.",
     )
 
 
 @command(app, "revoke", "comity worker revoke etl-1")
 def revoke(at: CommonOptions, name: NameArgument) -> None:
-    """Revoke the token of a worker. The node refuses its next request, and needs no restart."""
+    """Revoke a worker's token.
+
+    The node rejects the worker's next request and does not need to be restarted.
+    """
     from comity.node.home.worker_tokens import revoke as revoke_token
 
     revoke_token(at.hand().home, name)
-    show_lines({"name": name}, at.as_json, f"The token of {name} is revoked.")
+    show_lines({"name": name}, at.as_json, f"Revoked the token for {name}.")
