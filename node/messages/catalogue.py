@@ -19,15 +19,15 @@ Family: TypeAlias = Literal[
 ]
 
 FAMILIES: Final[Mapping[Family, str]] = {
-    "cause": "why an outcome is less than execute, or why data is not accepted as lineage",
-    "need": "what a deferred intent needs to continue",
-    "obligation": "what the step must do",
+    "cause": "why a step was restricted, deferred, or refused, or why its input has no valid lineage",
+    "need": "what a deferred step needs in order to continue",
+    "obligation": "a transformation that a permit requires",
     "decline": "why a member did not vote",
-    "problem": "why a node could not answer the request of another node",
-    "policy fault": "why a voter could not evaluate a policy and did not vote",
-    "verification": "why a record or a bundle is not genuine",
-    "node": "why the local node does not do what a program asked",
-    "bridge": "why Comity stopped a step beside the data",
+    "problem": "why a node could not respond to a request from another node",
+    "policy fault": "why a node could not evaluate a policy and did not vote",
+    "verification": "why a record or bundle failed verification",
+    "node": "why your node rejected a request",
+    "bridge": "why Comity stopped a step in the process that handles the data",
 }
 """The question that the codes of a family answer."""
 NEAR_MAX: Final = 3
@@ -57,7 +57,7 @@ class CausePage:
     retryable: bool | None = None
     sentence: str = ""
     meaning: str
-    who: str = "nobody, for this intent or record"
+    who: str = "no one (this intent or record cannot be repaired)"
     how: str
     deed: str = ""
     commands: Sequence[str] = ()

@@ -15,32 +15,36 @@ from comity.protocol.pooling.records import is_answer, is_for_questions
 from comity.protocol.writing.spelling import with_article
 
 _UNTIL_COPIED: Final = (
-    "no share gives it to this partner. If it is published to a bucket or a folder, the project's sensor comity_copies"
-    " makes the copy within a minute. If it does not, check that Dagster's daemon and the sensor run, and that no other"
-    " coalition holds it back. Without Dagster, call Files.copy_approved"
+    "this version is not shared with the partner through your node. If you publish it to a bucket or directory, the"
+    " project's comity_copies sensor copies it within a minute. If no copy appears, check that the Dagster daemon and"
+    " the sensor are running and that no other coalition is blocking the copy. Without Dagster, call"
+    " Files.copy_approved"
 )
-OUT_OF_DATE_WORDS: Final = "it is out of date, because a list has changed since it was made"
+OUT_OF_DATE_WORDS: Final = "it is out of date because a consent or opt-out list changed after it was created"
 
 
 def until_copied(asset: str, *, is_shared: bool) -> str:
     if is_shared:
-        return "the partner's steps can fetch it within seconds. If they cannot, `comity share` says what is missing"
+        return (
+            "the partner's steps can fetch this version within seconds. If they cannot, run `comity share` to see what"
+            " is missing"
+        )
     return UNTIL_COLLECTED if is_answer(asset) else _UNTIL_COPIED
 
 
 def making_again(asset: str, state: str) -> str:
     """The advice for a version that is `declined` or `outdated`."""
     if not is_for_questions(asset):
-        return "Make the asset again"
+        return "Materialize the asset again"
     if is_answer(asset) and state == "declined":
-        return "The decline stands for this question"
+        return "This query remains declined"
     return asking_again(asset)
 
 
 def copy_ended(body: Actuation, member: str, state: str, reason: str, *, is_result: bool) -> TermForm:
     """Why a version will not be copied: it is `declined` or `outdated`."""
-    approved = ", and have the new version approved" if is_result and not is_answer(body.asset) else ""
-    text = f"{_version(body)} is not copied: {reason}. {making_again(body.asset, state)}{approved}"
+    approved = " and get the new version approved" if is_result and not is_answer(body.asset) else ""
+    text = f"{_version(body)} will not be copied: {reason}. {making_again(body.asset, state)}{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return TermForm(code, {"asset": body.asset, "member": member}, message=text)
 
@@ -50,14 +54,18 @@ def copy_due(asset: str, *, is_result: bool) -> TermForm:
     if is_answer(asset):
         return TermForm("copy_due", message=UNTIL_COLLECTED)
     if is_result:
-        return TermForm("copy_due", message=f"this version is approved; {_UNTIL_COPIED}")
+        return TermForm("copy_due", message=f"the copy is approved, but {_UNTIL_COPIED}")
     return TermForm(
-        "copy_due", message="nothing holds it back any more: the next run that reads or writes it copies it"
+        "copy_due",
+        message="the copy is no longer blocked and will be made by the next run that reads or writes the asset",
     )
 
 
 def crossing_ended(version: Actuation, member: str, owner: str) -> TermForm:
-    text = f"{_version(version)} is not copied: no agreement of its owner {owner} to the crossing is in force"
+    text = (
+        f"{_version(version)} cannot be copied: its owner {owner} does not currently consent to the transfer of"
+        " its data between coalitions"
+    )
     return TermForm(
         "copy_not_agreed", {"asset": version.asset, "member": member, "owner": owner}, message=text
     )
@@ -77,20 +85,25 @@ def explain_exclusion(
     text = f"{owner} must first run `{command}`, because it restricted who may receive data from {source}"
     if not source:
         text = (
-            f"it contains data from {owner}, whose recipient lists this node lost in a restore or a damaged file."
-            f" They are fetched again when the node of {owner} connects"
+            f"this version contains data from {owner}, and this node lost that owner's recipient lists because of a"
+            f" restore or a corrupted file. The lists will be fetched again when the node for {owner} connects"
         )
     return TermForm("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
 
 
 def not_shared(asset: str, member: str, coalitions: Sequence[str]) -> TermForm:
     """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
-    whom = "partners" if member == EVERYBODY else member
-    message = f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
+    whom = "your partners" if member == EVERYBODY else member
+    message = (
+        f"this version of {asset} is not recorded in any coalition that includes {whom}. Add the asset to the policy of"
+        " a coalition that does"
+    )
     if coalitions:
         names = " and ".join(coalitions)
-        message = f"{names} have each decided on {asset}, so name a location for each member"
-        message += " instead of one for everybody"
+        message = (
+            f"{asset} is governed by the coalitions {names}, so configure a separate location for each member"
+            " instead of one shared location"
+        )
     return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
 
 
@@ -103,19 +116,22 @@ def copy_lacks(asset: str, member: str, lacks: ReleaseNeeds, coalition: str = ""
     to = "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
     for name in lacks.withheld:
-        data = f"data of class {name}" if name else "data without a class"
-        policy = f"the policy of {coalition}" if coalition else "the policy"
-        text = f"no release of {policy} gives {data} to {to}: the members can add one to `[[releases]]`"
+        data = f"data classified as {name}" if name else "unclassified data"
+        policy = f"the {coalition} policy" if coalition else "the policy"
+        text = f"{policy} does not release {data} to {to}. To allow this, the members can add a `[[releases]]` entry"
         yield TermForm("copy_not_released", {**about, "data_class": name}, message=text)
     command = f"comity release approve {word(asset)} --to {word(member)}"
     command += f" --coalition {word(coalition)}" if coalition else ""
     for name in lacks.approvals:
         how_often = " for each version" if name in lacks.each_version else ""
         text = (
-            f"a copy for {to} needs the approval of {with_article(name)}{how_often}:"
+            f"sending a copy to {to} requires approval from {with_article(name)}{how_often}. To approve, run"
             f" `{command} --key KEY --credential CREDENTIAL`"
         )
         yield TermForm("copy_not_approved", {**about, "class": name}, message=text)
     for owner in lacks.owners:
-        text = f"{owner} owns a part of the data and has not agreed to a copy for {to}: there, `{command}`"
+        text = (
+            f"{owner} owns part of the data and has not consented to sending a copy to {to}. Ask {owner} to run"
+            f" `{command}`"
+        )
         yield TermForm("copy_not_agreed", {**about, "owner": owner}, message=text)

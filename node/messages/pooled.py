@@ -8,18 +8,19 @@ from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TY
 from comity.protocol.pooling.records import is_answer
 
 PADDED: Final = {
-    ANSWER_TYPE: "an answer to a question",
-    POOLED_TYPE: "pooled figures",
+    ANSWER_TYPE: "a site response to a pooled query",
+    POOLED_TYPE: "a pooled query result",
     EXTRACT_TYPE: "an extract of an offered table",
 }
 """By media type: the contents whose records have 0 rows and a padded size, whatever they hold."""
 UNTIL_COLLECTED: Final = (
-    "the asker gets the answer by asking again, unless it conflicts with an answer that leaves first"
+    "the requester receives the response by rerunning the query, unless it conflicts with another response"
+    " that is sent first"
 )
 
 
 def asking_again(asset: str) -> str:
     """The way to a new version of an answer, or of pooled figures."""
     if is_answer(asset):
-        return "While its offer holds, the site answers anew when the asker asks again"
-    return "For new figures, ask the question again with `comity pool`"
+        return "While the site's offer is active, rerunning the query produces a new response"
+    return "To get an updated result, rerun the query with `comity pool`"

@@ -18,35 +18,35 @@ from comity.protocol.writing.spelling import column_as_written
 Parameters = Mapping[str, ParameterForm]
 
 STANDINGS: Final = {
-    "seen": "it is a partner's, and no decision is known here",
-    "asking": "the members are being asked",
-    "deferred": "something is missing, such as an approval",
-    "held": "too few members have voted; it continues by itself",
-    "permitted": "decided by a quorum",
-    "stopped": "but no work can start under it: rules have changed, a record that it depends on was withdrawn, or one"
-    " counts against it. It is asked for again when its step runs again",
-    "refused": "decided; it is not carried out",
-    "expired": "it was open for too long, or is from before this node was restored",
-    "withdrawn": "its own organization ended it before a decision",
-    "unasked": "the members cannot be asked until something arrives; its run is held",
+    "seen": "a partner submitted this intent, and this node has not received a decision for it",
+    "asking": "the members are voting",
+    "deferred": "a requirement, such as an approval, has not been met yet",
+    "held": "too few members have voted; the intent will resume automatically",
+    "permitted": "a quorum of members granted a permit",
+    "stopped": "the permit can no longer be used because the rules changed, a record that it depends on was withdrawn,"
+    " or a later record invalidated it; rerun the step to request a new permit",
+    "refused": "the members refused the intent, so the step will not run",
+    "expired": "the intent was pending for too long, or was submitted before this node was restored",
+    "withdrawn": "the requesting organization withdrew the intent before a decision was made",
+    "unasked": "voting cannot start until a prerequisite is available, so the run is on hold",
 }
 """The meaning of each standing. `stopped` is a permit under which nothing can begin any more."""
 
 NOT_COUNTED: Final = {
-    "another_intent": "it is for another request",
-    "expired": "it has ended",
-    "not_an_approval": "it is not signed with a person's own key under a credential",
-    "own_intent": "it is by the requester, or by somebody who delegated to them or to whom they delegated",
+    "another_intent": "it is for a different intent",
+    "expired": "it has expired",
+    "not_an_approval": "it was not signed with a person's own key and credential",
+    "own_intent": "it was signed by the requester or by someone in the requester's delegation chain",
     "revoked": "it was revoked",
-    "rivalled": "its author signed another record with the same number",
-    "shown_something_else": "the approver was shown something else than what is asked for",
-    "slot_twice": "its author signed another record for the same version",
-    "superseded": "a newer record has replaced it",
+    "rivalled": "its author signed a conflicting record with the same serial number",
+    "shown_something_else": "what the approver was shown does not match the request",
+    "slot_twice": "its author signed a conflicting record for the same version",
+    "superseded": "it has been replaced by a newer record",
     "suspended": "it is suspended",
-    "withdrawn": "it was withdrawn, or the credential under which it was given was revoked",
+    "withdrawn": "it was withdrawn, or the credential used to sign it was revoked",
 }
 """The reasons why an approval or another record does not count, by code."""
-_REVIEWER: Final = (" of {member}", " who holds {class}")
+_REVIEWER: Final = (" from {member}", " with the {class} authority class")
 """A rule may say either, both or neither of these about a review."""
 
 
@@ -74,7 +74,7 @@ def need_sentence(code: str, parameters: Parameters) -> str:
     """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
     page = page_for(code, "need")
     whose = [_filled(template, parameters) for template in _REVIEWER if code == "code_review"]
-    by = f" by somebody{''.join(whose)}" if any(whose) else ""
+    by = f" by someone{''.join(whose)}" if any(whose) else ""
     return _filled(page.sentence, parameters) + by if page else ""
 
 
@@ -86,7 +86,10 @@ def obligation_sentence(code: str, parameters: Parameters) -> str:
     if code == "min_group_rows" and "columns" in parameters:
         parameters = {**parameters, "column": " and ".join(columns_of(parameters))}
     if code == "min_group_rows" and "distinct" in parameters:
-        return _filled("leave out groups of fewer than {rows} persons ({distinct}) by {column}", parameters)
+        template = (
+            "filter out groups with fewer than {rows} distinct individuals ({distinct}), grouped by {column}"
+        )
+        return _filled(template, parameters)
     return _filled(page.sentence, parameters) if page else ""
 
 
@@ -110,7 +113,8 @@ def deed_for(need: TermForm, intent: str) -> str:
 
 
 TO_RECOGNISE: Final = (
-    "no publisher recognises this code with its packages: run its preview, then comity preview accept NAME"
+    "no publisher has approved this code and its packages yet. Run it in a preview, then run:"
+    " comity preview accept NAME"
 )
 """How to meet the need of a higher tier if the context of the step was measured."""
 
@@ -123,7 +127,7 @@ def spelled(term: TermForm) -> str:
 def with_counting(obligation: TermForm) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
     if obligation.code == "min_group_rows" and "distinct" not in obligation.parameters:
-        return f"{spelled(obligation)}; it counts the rows of the table"
+        return f"{spelled(obligation)}; the threshold counts rows, not individuals"
     return spelled(obligation)
 
 

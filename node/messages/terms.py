@@ -41,9 +41,8 @@ def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
     sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
     sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
     if "column_classes" in parameters:
-        sentence = (
-            f"{sentence or 'a rule forbids such columns in this asset'} ({_class_origins_phrase(parameters)})"
-        )
+        sentence = sentence or "a rule does not allow these columns in this asset"
+        sentence = f"{sentence} ({_class_origins_phrase(parameters)})"
     return TermForm(cause.code, parameters, cause.rule, sentence)
 
 
@@ -52,7 +51,7 @@ def _class_origins_phrase(parameters: Mapping[str, int | str]) -> str:
     classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
     phrase = f"class {', '.join(map(visible_word, classes))}"
     origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
-    return f"{phrase}, from {origins or 'its inputs'}"
+    return f"{phrase}, inherited from {origins or 'its inputs'}"
 
 
 def require_code(what: str, text: str) -> None:
@@ -62,7 +61,10 @@ def require_code(what: str, text: str) -> None:
         Refused: `form_invalid`.
     """
     if re.fullmatch(r"[a-z][a-z0-9_]{0,63}", text) is None:
-        error = f"{what} {text!r:.80} is not a code: write small letters, digits and _, as in row_count_wrong"
+        error = (
+            f"{what.capitalize()} {text!r:.80} is not a valid code. Use up to 64 lowercase letters, digits,"
+            " and underscores, starting with a letter, such as row_count_wrong."
+        )
         raise Refused("form_invalid", error, 422)
 
 
@@ -83,7 +85,7 @@ def cause_of(term: TermForm) -> Cause:
     try:
         return msgspec.convert(raw, Cause, strict=True)
     except msgspec.ValidationError as exc:
-        raise Refused("form_invalid", f"the cause {term.code[:64]!r}: {exc}", 422) from exc
+        raise Refused("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
 
 
 def governance_form(state: GovernanceState) -> GovernanceForm:

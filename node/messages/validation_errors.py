@@ -15,11 +15,11 @@ _STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 _TYPES: Final[Mapping[str, str]] = {
     "array": "a list",
     "bool": "true or false",
-    "bytes": "bytes in base64",
+    "bytes": "base64-encoded bytes",
     "float": "a number",
     "int": "an integer",
-    "null": "nothing",
-    "object": "an object with fields",
+    "null": "null",
+    "object": "an object",
     "str": "a string",
 }
 _NAMES: Final = ("asset", "step", "name", "code", "run")
@@ -31,34 +31,34 @@ def _types(union: str) -> str:
 
 
 _WORDS: Final[Sequence[tuple[str, Callable[[re.Match[str]], str]]]] = (
-    (r"Expected `(.+)`, got `(.+)`", lambda m: f"{_types(m[2])} is given, and {_types(m[1])} is needed"),
-    (r"Expected `(?:str|array)` of length >= 1", lambda _: "it is empty"),
+    (r"Expected `(.+)`, got `(.+)`", lambda m: f"expected {_types(m[1])}, but got {_types(m[2])}"),
+    (r"Expected `(?:str|array)` of length >= 1", lambda _: "must not be empty"),
     (
         r"Expected `str` of length ([<>])= (\d+)",
-        lambda m: f"it has {_more_or_fewer(m[1])} than {m[2]} characters",
+        lambda m: f"must have {_describe_limit(m[1])} {m[2]} characters",
     ),
     (
         r"Expected `array` of length ([<>])= (\d+)",
-        lambda m: f"it has {_more_or_fewer(m[1])} than {m[2]} entries",
+        lambda m: f"must have {_describe_limit(m[1])} {m[2]} entries",
     ),
-    (r"Expected `array` of length (\d+)(?:, got .*)?", lambda m: f"it has to have {m[1]} entries"),
-    (r"Expected `str` matching regex .*", lambda _: "it has characters that are not allowed there"),
+    (r"Expected `array` of length (\d+)(?:, got .*)?", lambda m: f"must have exactly {m[1]} entries"),
+    (r"Expected `str` matching regex .*", lambda _: "contains invalid characters"),
     (
         r"Expected `(?:int|float)` ([<>])= (\S+)",
-        lambda m: f"it is {_more_or_fewer(m[1], 'less')} than {m[2]}",
+        lambda m: f"must be {_describe_limit(m[1])} {m[2]}",
     ),
-    (r"Object missing required field `(.+)`", lambda m: f"the field {m[1]} is missing"),
-    (r"Object contains unknown field `(.+)`", lambda m: f"there is no field {m[1]}"),
+    (r"Object missing required field `(.+)`", lambda m: f"missing required field {m[1]}"),
+    (r"Object contains unknown field `(.+)`", lambda m: f"unknown field {m[1]}"),
     (
         r"Invalid enum value '?(.*?)'?",
-        lambda m: f"{named(m[1])} is not one of the values that it can have",
+        lambda m: f"{named(m[1])} is not an allowed value",
     ),
-    (r"Invalid base64 encoded string", lambda _: "it is not base64"),
+    (r"Invalid base64 encoded string", lambda _: "must be valid base64"),
 )
 
 
-def _more_or_fewer(bound: str, below: str = "fewer") -> str:
-    return "more" if bound == "<" else below
+def _describe_limit(operator: str) -> str:
+    return "at most" if operator == "<" else "at least"
 
 
 def misfit(problem: Exception, value: object = None) -> str:
@@ -73,7 +73,7 @@ def misfit(problem: Exception, value: object = None) -> str:
     why = next((words(match) for pattern, words in _WORDS if (match := re.fullmatch(pattern, error))), error)
     place = _place(parts["path"] or "", value) if parts is not None else ""
     if parts is not None and parts["key"]:
-        place = f"a name in {place}"
+        place = f"a key in {place}"
     return f"{place}: {why}" if place else why
 
 

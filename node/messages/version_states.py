@@ -11,7 +11,8 @@ _WORDS: Final = {
     "rolled_back": "rolled back",
 }
 NOT_REACHED: Final = (
-    "Comity cannot reach other stores, backups, and whatever a reader kept. These may still hold the data."
+    "Comity cannot delete data from other stores, backups, or copies saved by readers, so the data may still"
+    " exist there."
 )
 
 

@@ -33,6 +33,6 @@ def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:
 def vouched_sentence(row: VouchedData) -> str:
     return (
         f"{row['name']} ({row['coalition'][:16]}, epoch {row['epoch']}) vouched for data in"
-        f" {assets_as_written(row['asset'])} at the time of the permit: signed by {len(row['signers'])} of"
-        f" {row['members']}, {', '.join(row['signers'])}"
+        f" {assets_as_written(row['asset'])} when the permit was issued. The voucher was signed by"
+        f" {len(row['signers'])} of {row['members']} members: {', '.join(row['signers'])}"
     )

@@ -21,6 +21,19 @@ TITLES: dict[Family, str] = {
     "node": "The local node",
     "bridge": "The bridge",
 }
+"""The section headings in docs/spec/causes.md."""
+LABELS: dict[Family, str] = {
+    "cause": "Decision",
+    "need": "Requirement",
+    "obligation": "Obligation",
+    "decline": "Declined vote",
+    "problem": "Peer error",
+    "policy fault": "Policy engine error",
+    "verification": "Verification",
+    "node": "Local node",
+    "bridge": "Step execution",
+}
+"""The labels that distinguish the meanings of a code on the reference page."""
 MET: dict[str, tuple[str, ...]] = {
     "A step is refused or restricted": (
         "no_authority",
@@ -31,7 +44,7 @@ MET: dict[str, tuple[str, ...]] = {
         "content_changed",
         "observation_failed",
     ),
-    "A step or a run waits": ("approval", "owner_silent", "no_quorum", "trust_slope", "clock"),
+    "A step or run is waiting": ("approval", "owner_silent", "no_quorum", "trust_slope", "clock"),
     "A step fails in Dagster": (
         "context_drifted",
         "input_restricted",
@@ -41,7 +54,7 @@ MET: dict[str, tuple[str, ...]] = {
         "not_a_table",
         "ticket_used",
     ),
-    "The node does not answer": ("node_not_running", "token_wrong"),
+    "The node is not responding": ("node_not_running", "token_wrong"),
 }
 """The codes that people meet most, by what they notice. The page explains these first, and with examples."""
 SHOWN = {
@@ -52,10 +65,16 @@ SHOWN = {
 """The output in which users see a code that has no sentence of its own."""
 EFFECTS = {
     "refuses": " The outcome is *refuse*.",
-    "defers": " The outcome is *defer*: the intent can still be permitted.",
-    "explains": " This changes no outcome.",
+    "defers": " The outcome is *defer*: the step can still be permitted later.",
+    "restricts": " The outcome is *restrict*: the step may write only part of its output.",
+    "explains": " This code is informational and does not affect the outcome.",
 }
-NOBODY = ("nobody has to", "nobody, for this intent or record", "depends on the fault")
+NOBODY = (
+    "no action needed",
+    "no one (this intent or record cannot be repaired)",
+    "depends on the error",
+    "depends on why the upstream output was refused",
+)
 """Those of `who` that name nobody: the page leaves them out of its short entries."""
 IN_TEXT = {"approval", "input", "min_group_rows", "tier"}
 """Needs and obligations that rules of policies name, or only a node: docs/spec/causes.md explains them outside of its
@@ -63,17 +82,19 @@ tables, or under the local node."""
 HEAD = """\
 # Error and cause codes
 
-Comity gives a code when it refuses, defers or cannot do something. `comity why` shows the codes of a run, an asset or
-an intent, and `comity cause CODE` explains one without a network.
+Whenever Comity refuses, restricts, or defers a step, or an operation fails, it reports a reason code. To see the codes
+for a run, asset, or intent, use `comity why`. To look up a code offline, use `comity cause CODE`.
 
-The most common codes come first, and [all other codes](#all-other-codes) follow in alphabetical order. A code that is
-not on this page belongs to a rule of your policy. [The specification](../spec/causes.md) lists the parameters.
+This page starts with the most common codes, followed by [all other codes](#all-other-codes) in alphabetical order. If
+a code is not listed here, it was defined by a rule in your own policy. For each code's parameters, see
+[the specification](../spec/causes.md).
 """
 OTHERS = """\
 ## All other codes
 
-Each entry says what happened, who can fix it, and how. A cause of a decision refuses the intent, unless its entry says
-otherwise. If a code has several meanings, the first words tell them apart:
+Each entry explains what happened, who can fix it, and how. When a code appears as the cause of a decision, the step is
+refused unless the entry says otherwise. Some codes have different meanings depending on where they occur. In that case,
+each meaning is labeled with one of these categories:
 """
 
 
@@ -82,7 +103,7 @@ def page() -> str:
     parts = [HEAD]
     for title, codes in MET.items():
         parts += [f"## {title}\n", *(part for code in codes for part in _explained(code))]
-    families = [f"- *{title}:* {FAMILIES[family]}" for family, title in TITLES.items()]
+    families = [f"- *{LABELS[family]}:* {FAMILIES[family]}" for family in FAMILIES]
     parts += [OTHERS, "\n".join(families) + "\n"]
     met = {code for codes in MET.values() for code in codes}
     for code, listed in pages().items():
@@ -121,7 +142,9 @@ def _explained(code: str) -> Iterator[str]:
     yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
     if shown := example_of(page) or tuple(SHOWN[key] for key in SHOWN if key == code):
         yield _block("text", shown)
-    yield _filled(f"**Fixed by:** {page.who}. {page.how}" + (" A retry may help." if page.retryable else ""))
+    yield _filled(
+        f"**Who can fix it:** {page.who}. {page.how}" + (" Retrying may help." if page.retryable else "")
+    )
     if page.commands:
         yield _block("sh", page.commands)
     if page.related:
@@ -134,9 +157,9 @@ def _block(language: str, lines: Sequence[str]) -> str:
 
 
 def _short(page: CausePage, *, several: bool) -> str:
-    family = f"*{TITLES[page.family]}:* " if several else ""
+    family = f"*{LABELS[page.family]}:* " if several else ""
     effect = "" if page.effect == "refuses" else EFFECTS.get(page.effect, "")
-    who = "" if page.who in NOBODY else f"**{page.who[0].upper()}{page.who[1:]}:** "
+    who = "" if page.who in NOBODY else f"**Who can fix it:** {page.who}. "
     return _filled(f"{family}{page.meaning}{effect} {who}{page.how}")
 
 
