@@ -50,16 +50,16 @@ class Readiness:
         address = environment.get(SOCKET, "")
         if address and (address[0] not in "/@" or len(address.encode()) > PATH_BYTES_MAX):
             raise ConfigError(
-                f"{SOCKET} is neither a path nor an abstract name of at most {PATH_BYTES_MAX} bytes"
+                f"{SOCKET} must be an absolute path or an abstract socket name of at most {PATH_BYTES_MAX} bytes."
             )
         timeout = environment.get(WATCHDOG, "")
         if not timeout or not address:
             return cls(address)
         if not timeout.isascii() or not timeout.isdecimal() or len(timeout) > len("86400000000"):
-            raise ConfigError(f"{WATCHDOG} is no number of microseconds up to a day")
+            raise ConfigError(f"{WATCHDOG} must be a whole number of microseconds, up to one day.")
         seconds = int(timeout) / 1e6
         if not WATCHDOG_S_MIN <= seconds <= WATCHDOG_S_MAX:
-            raise ConfigError(f"{WATCHDOG} is not between {WATCHDOG_S_MIN} s and a day")
+            raise ConfigError(f"{WATCHDOG} must specify a timeout between {WATCHDOG_S_MIN} s and one day.")
         return cls(address, seconds)
 
     def still_starting(self, status: str) -> None:

@@ -9,9 +9,9 @@ from manual.markdown import table
 _INTRODUCTION = """\
 # Log events
 
-The node logs one line for each event: a JSON object, or plain text on a terminal. The [settings](settings.md)
-`log_level` and `log_format` change that. Names of events and fields are stable, and ids are in hexadecimal. The log
-never has the bodies of records, tokens, keys, or values from your tables. See also
+The node logs one line per event, as JSON by default or as plain text when writing to a terminal. To change this, use
+the `log_level` and `log_format` [settings](settings.md). Event and field names are stable, and IDs are hexadecimal.
+The log never contains record bodies, tokens, keys, or values from your tables. For setup instructions, see
 [Monitor the node](../operate.md#monitor-the-node)."""
 
 
@@ -36,11 +36,14 @@ def page() -> str:
 def _limits() -> list[tuple[str, str]]:
     per_minute, per_second = 60 / log_lines.PEER_LINE_EVERY_S, 1 / log_lines.EVENT_LINE_EVERY_S
     return [
-        ("one value", f"{log_lines.TEXT_MAX:,} characters; invisible characters are escaped"),
-        ("one line", f"{log_lines.LINE_BYTES_MAX:,} bytes"),
+        ("length of a value", f"{log_lines.TEXT_MAX:,} characters; invisible characters are escaped"),
+        ("length of a line", f"{log_lines.LINE_BYTES_MAX:,} bytes"),
         (
-            "one event about one peer or member",
-            f"{log_lines.PEER_LINES:,} lines in a row, then {per_minute:g} a minute",
+            "rate per event and peer or member",
+            f"a burst of {log_lines.PEER_LINES:,} lines, then {per_minute:g} per minute",
         ),
-        ("any other event", f"{log_lines.EVENT_LINES:,} lines in a row, then {per_second:g} a second"),
+        (
+            "rate for any other event",
+            f"a burst of {log_lines.EVENT_LINES:,} lines, then {per_second:g} per second",
+        ),
     ]

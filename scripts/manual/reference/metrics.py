@@ -11,12 +11,12 @@ from manual.markdown import table
 _INTRODUCTION = """\
 # Metrics
 
-A node serves these metrics for Prometheus at `GET /metrics` of the [local API](local-api.md), and on the loopback port
-of `metrics_listen`. That port needs no token, and shows the names of members and workers, but no assets or people.
-[Monitor the node](../operate.md#monitor-the-node) sets up scraping and alerts.
+The node exposes these Prometheus metrics at `GET /metrics` on the [local API](local-api.md), and on the loopback port
+set by `metrics_listen`. The loopback port does not require a token. Metrics include member and worker names, but not
+the names of assets or people. To set up scraping and alerts, see [Monitor the node](../operate.md#monitor-the-node).
 
-With several coalitions, counts are sums, and health metrics show the worst coalition. Timestamps are seconds since
-1970. Counters start at zero with the process."""
+If the node belongs to several coalitions, counts are summed across them, and health metrics report the least healthy
+coalition. Timestamps are in Unix time (seconds). Counters reset to zero when the node restarts."""
 
 
 def page() -> str:
@@ -34,15 +34,18 @@ def page() -> str:
             )
             for metric in metrics
         )
-        parts += [f"## {heading}", table(("metric", "type", "labels", "meaning", "sign of trouble"), rows)]
+        parts += [
+            f"## {heading}",
+            table(("metric", "type", "labels", "meaning", "when to investigate"), rows),
+        ]
     process = ", ".join(f"`{name}`" for name in PROCESS_METRICS)
     limits = (
-        ("age of a reading", f"{FRESH_S:g} s"),
+        ("maximum age of a cached value", f"{FRESH_S:g} s"),
         (
-            "combinations of labels for one metric",
-            f"{LABEL_VALUES_MAX}; a counter adds further ones to `{OTHER}`",
+            "label combinations per metric",
+            f"{LABEL_VALUES_MAX}; counters group any additional combinations under `{OTHER}`",
         ),
-        ("connections to the port at one time", str(CONNECTIONS_MAX)),
+        ("concurrent connections to the metrics port", str(CONNECTIONS_MAX)),
     )
-    parts += [f"On Linux, the node also serves the usual metrics of a process, such as\n{process}."]
+    parts += [f"On Linux, the node also exposes the standard process metrics, such as\n{process}."]
     return "\n\n".join([*parts, "## Limits", table(("limit", "value"), limits)])
