@@ -1,0 +1,1 @@
+select * from {{ ref('patients') }} where days > 0

@@ -1,0 +1,6 @@
+clinic:
+  target: dev
+  outputs:
+    dev:
+      type: duckdb
+      path: clinic.duckdb

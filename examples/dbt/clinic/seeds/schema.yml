@@ -1,0 +1,4 @@
+seeds:
+  - name: patients
+    columns:
+      - name: email

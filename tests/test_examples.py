@@ -1,0 +1,98 @@
+"""The projects in examples/ run as shipped, and the manual shows their files."""
+
+import csv
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import mean
+
+import duckdb
+import pandas as pd
+import pytest
+
+from houses import environment
+
+ROOT = Path(__file__).parents[1]
+EXAMPLES = ROOT / "examples"
+
+
+@contextmanager
+def run_example(name):
+    """Run an example's script, and yield its working directory and its standard output."""
+    variables = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    done = subprocess.run(
+        [EXAMPLES / name / "run.sh"],
+        env=variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=600,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    work = Path(done.stdout.split()[-1])
+    assert (work / "run.sh").is_file()
+    try:
+        yield work, done.stdout
+        assert list(work.rglob("*.sock")) == [], "a node is still running"
+    finally:
+        shutil.rmtree(work)
+
+
+@pytest.mark.slow
+def test_dagster_example_exports_only_the_allowlist():
+    with run_example("dagster") as (work, _):
+        export = pd.read_pickle(work / "dagster/storage/partner_export")  # noqa: S301
+        assert list(export) == ["email", "ward", "days"]
+        assert set(export.email) == {"hidden"}
+
+
+@pytest.mark.slow
+def test_dbt_example_builds_the_model_without_pii():
+    with run_example("dbt") as (work, _), duckdb.connect(work / "clinic/clinic.duckdb") as database:
+        assert database.sql("from partner_export").columns == ["ward", "days"]
+
+
+@pytest.mark.slow
+def test_partners_example_sends_no_pii_to_the_institute():
+    with run_example("partners") as (work, _):
+        survival = pd.read_parquet(work / "institute/data/survival.parquet")
+        assert survival.to_dict("list") == {"ward": ["north", "south"], "days": [380.5, 12.0]}
+        files = [path for path in (work / "institute").rglob("*") if path.is_file()]
+        assert [path for path in files if b"a@example.org" in path.read_bytes()] == []
+
+
+@pytest.mark.slow
+def test_pooled_query_example_matches_the_rows_and_hides_the_small_group():
+    days = [
+        int(row["days"])
+        for site in ("north", "south")
+        for row in csv.DictReader((EXAMPLES / "pooled-query" / site / "visits.csv").read_text().splitlines())
+        if row["ward"] == "cardiology"
+    ]
+    with run_example("pooled-query") as (_, output):
+        count, average = re.search(r"^cardiology +(\d+) +([\d.]+) ", output, re.MULTILINE).groups()
+        assert (int(count), float(average)) == (len(days), pytest.approx(mean(days), abs=0.01))
+        assert re.search(r"^icu +12 to 16 ", output, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("file", "page"),
+    [
+        ("dagster/definitions.py", "quickstart.md"),
+        ("dbt/clinic/models/partner_export.sql", "dbt.md"),
+        ("dbt/clinic/seeds/schema.yml", "dbt.md"),
+        ("partners/institute/survival.py", "share-data.md"),
+    ],
+)
+def test_the_manual_shows_the_example_file(file, page):
+    assert f"\n{(EXAMPLES / file).read_text()}```" in (ROOT / "docs" / page).read_text()
+
+
+def test_the_manual_shows_the_pooled_query():
+    (query,) = re.findall(r'^query=(".*")$', (EXAMPLES / "pooled-query/run.sh").read_text(), re.MULTILINE)
+    assert f"comity pool {query}" in (ROOT / "docs/pool.md").read_text()
