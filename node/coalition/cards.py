@@ -28,10 +28,10 @@ from comity.protocol.writing.toml_values import DIGEST, KEY, digest_of, key_of, 
 CARD_BYTES_MAX: Final = 16_384
 """A few keys and addresses."""
 _HEADING: Final = """\
-# The public card of a Comity node. It holds no secret: give it to whoever drafts the coalition.
-# `comity node start --address HOST:PORT` changes the addresses.
+# The public card that identifies a Comity node. It contains no secrets. Send it to whoever drafts the coalition.
+# To change the addresses, run `comity node start --address HOST:PORT`.
 """
-_KEY: Final = TomlFormat(f"an admissible key: {KEY}", key_of)
+_KEY: Final = TomlFormat(f"a supported public key: {KEY}", key_of)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +44,12 @@ class Card:
         addresses: multiaddresses at which others reach the node. Empty if the node only dials others.
     """
 
-    member: Annotated[MemberId, TomlFormat("a domain in lower case")]
+    member: Annotated[MemberId, TomlFormat("a lowercase domain name")]
     namespaces: Annotated[
-        tuple[MemberId, ...], TomlFormat(f"a list of 1 to {NAMESPACES_PER_MEMBER_MAX} domains in lower case")
+        tuple[MemberId, ...], TomlFormat(f"a list of 1 to {NAMESPACES_PER_MEMBER_MAX} lowercase domain names")
     ]
     organization_key: Annotated[PublicKey, _KEY]
-    node: Annotated[SpiffeId, TomlFormat("a SPIFFE id under the member")]
+    node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID in the member's domain")]
     node_key: Annotated[PublicKey, _KEY]
     transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
     addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
@@ -84,9 +84,12 @@ def _card_in(document: TomlDocument) -> Card:
     document.require_kind(CARD)
     card: Card = document.read(Card)
     if member_of(card.node) != card.member:
-        raise document.error(("node",), f"not under {card.member}")
+        raise document.error(("node",), f"the node ID must be in the domain {card.member}")
     if not 1 <= len(card.namespaces) <= NAMESPACES_PER_MEMBER_MAX:
-        raise document.error(("namespaces",), f"{len(card.namespaces)} domains")
+        raise document.error(
+            ("namespaces",),
+            f"expected 1 to {NAMESPACES_PER_MEMBER_MAX} domains, but found {len(card.namespaces)}",
+        )
     if (problem := key_problem(card.organization_key)) is not None:
         raise document.error(("organization_key",), problem)
     if (problem := holder_key_problem(card.node_key)) is not None:
@@ -107,8 +110,11 @@ def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) ->
         place = f"card of {card.member}"
         for address in card.addresses:
             if address in taken:
-                message = f"{address} is the address of {taken[address]}, too: one of the two cannot be reached there"
-                hint = f"give one of them another address, or `none`: {ADD_ADDRESS}"
+                message = (
+                    f"{address} is also the address of {taken[address]}, so one of the two nodes can't be"
+                    " reached there"
+                )
+                hint = f"change the address of one node, or set it to `none`, with: {ADD_ADDRESS}"
                 warnings.append(warning(place, "card_address_taken", message, hint))
             taken.setdefault(address, card.node)
     return warnings + ([] if members else meeting_warnings({card.member: card.addresses for card in cards}))
@@ -119,5 +125,7 @@ def require_distinct(cards: list[Card]) -> None:
     seen: set[str] = set()
     for card in cards:
         if card.member in seen:
-            raise ConfigError(f"two cards are of {card.member}; a coalition takes one of each organization")
+            raise ConfigError(
+                f"More than one card belongs to {card.member}. Pass only one card per organization."
+            )
         seen.add(card.member)

@@ -77,8 +77,8 @@ NODES_MAX: Final = 64
 """Nodes of one member."""
 TRANSPORT_KEY_BYTES: Final = 32
 _HEADING: Final = """\
-# A Comity coalition: send this file to whoever joins. It holds no secret.
-# Records are signed and may not be changed here; addresses may.
+# A Comity coalition file. It contains no secrets. Send it to each organization that joins the coalition.
+# You can edit the addresses, but not the records, which are signed.
 """
 
 T = TypeVar("T")
@@ -102,7 +102,7 @@ class NodeEntry:
     `addresses` are multiaddresses; a node without one only dials out.
     """
 
-    node: Annotated[SpiffeId, TomlFormat("a SPIFFE id")]
+    node: Annotated[SpiffeId, TomlFormat("a SPIFFE ID")]
     key: Annotated[PublicKey, TomlFormat(KEY, key_of)]
     transport_key: Annotated[bytes, TomlFormat(DIGEST, digest_of)]
     addresses: Annotated[tuple[str, ...], TomlFormat(ADDRESSES, dial_addresses)]
@@ -112,9 +112,11 @@ class NodeEntry:
 class MemberEntry:
     """An organization: what an epoch says of it, and its nodes."""
 
-    id: Annotated[MemberId, TomlFormat("a domain in lower case")]
-    keys: Annotated[tuple[PublicKey, ...], TomlFormat(f"a list of keys, each {KEY}", _list_reader(key_of))]
-    namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of domains in lower case")]
+    id: Annotated[MemberId, TomlFormat("a lowercase domain name")]
+    keys: Annotated[
+        tuple[PublicKey, ...], TomlFormat(f"a list of keys, each of which is {KEY}", _list_reader(key_of))
+    ]
+    namespaces: Annotated[tuple[MemberId, ...], TomlFormat("a list of lowercase domain names")]
     nodes: tuple[NodeEntry, ...] = ()
 
     def member(self) -> Member:
@@ -192,17 +194,22 @@ class CoalitionFile:
             ConfigError: the coalition is not founded, or has no such epoch.
         """
         if not self.epochs:
-            raise ConfigError("a coalition whose genesis is not signed by all members has no roots yet")
+            raise ConfigError(
+                "This coalition has no roots yet, because not all members have signed its first epoch."
+            )
         last = len(self.epochs) - 1
         if number is not None and not 0 <= number <= last:
-            raise ConfigError(f"no epoch {number} is known here; there are 0 to {last}")
+            raise ConfigError(f"Unknown epoch {number}. The known epochs are 0 to {last}.")
         return roots_at(self.epochs, last if number is None else number)
 
 
 _DIGEST: Final = Field(Annotated[bytes, TomlFormat(DIGEST, digest_of)])
-_RECORD: Final = "a signed record in base64"
+_RECORD: Final = "a base64-encoded signed record"
 _RECORDS: Final = Field(
-    Annotated[tuple[SignedRecord, ...], TomlFormat(f"a list, each {_RECORD}", _list_reader(_read_record))]
+    Annotated[
+        tuple[SignedRecord, ...],
+        TomlFormat(f"a list in which each item is {_RECORD}", _list_reader(_read_record)),
+    ]
 )
 _FORM: Final = {
     "name": Field(Annotated[str, TomlFormat("text")], required=True),
@@ -224,7 +231,7 @@ def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
         if not has_form(value, form):
-            yield (name,), f"{value!r:.80} is not allowed"
+            yield (name,), f"invalid value {value!r:.80}"
     try:
         yield from _record_problems(file)
         yield from _member_problems(file)
@@ -234,17 +241,20 @@ def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
 
 def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     if len({record.id for record in file.records}) != len(file.records):
-        yield ("records",), "a record stands twice"
+        yield ("records",), "the same record is listed more than once"
     for record in file.records:
         kind = record.header.kind
         if record.kind.log != "governance":
-            yield ("records", kind), "records of this kind do not make a coalition"
+            yield ("records", kind), "records of this kind don't belong in a coalition file"
         if coalition_of(record) != file.coalition:
-            yield ("records", kind), f"record {record.id.hex()[:16]} is of another coalition"
+            yield ("records", kind), f"record {record.id.hex()[:16]} belongs to a different coalition"
     previous: bytes | None = None
     for number, record in enumerate(file.epochs):
         if record.header.number != number or decode_body(record, Epoch).previous != previous:
-            yield ("records", "epoch"), "not a chain of epochs, each the successor of the one before"
+            yield (
+                ("records", "epoch"),
+                "the epochs don't form a chain in which each epoch follows the previous one",
+            )
         previous = record.id
     draft = file.draft
     if draft is not None and (
@@ -253,7 +263,7 @@ def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         or coalition_of(draft) != file.coalition
         or decode_body(draft, Epoch).previous != previous
     ):
-        yield ("draft",), "not an epoch record that could succeed the newest one here"
+        yield ("draft",), "the draft is not a valid successor to the latest epoch in this file"
 
 
 def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
@@ -261,9 +271,12 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     if len(entries) != len(file.members):
         ids = [entry.id for entry in file.members]
         twice = next(name for name in ids if ids.count(name) > 1)
-        yield ("members", twice), f"{twice} stands twice"
+        yield ("members", twice), f"{twice} is listed more than once"
     if len(entries) > CANDIDATES_MAX:
-        yield ("members",), f"{len(entries)} members and candidates; at most {CANDIDATES_MAX} are allowed"
+        yield (
+            ("members",),
+            f"the file lists {len(entries)} members and candidates, but the maximum is {CANDIDATES_MAX}",
+        )
     in_epochs: dict[str, list[Member]] = {}
     for record in filter(None, (*file.epochs[-1:], file.draft)):
         for member in decode_body(record, Epoch).members:
@@ -274,14 +287,14 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     for entry in file.members:
         key: Key = ("members", entry.id)
         if not has_form(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
-            yield key, "not a member: an id in lower case, 1 to 8 keys, and namespaces"
+            yield key, "invalid member entry; expected a lowercase ID, 1 to 8 keys, and namespaces"
         if entry.id in in_epochs and entry.member() not in in_epochs[entry.id]:
-            yield key, f"the epoch record gives {entry.id} other keys or namespaces"
+            yield key, f"the keys or namespaces of {entry.id} don't match the epoch record"
         problems = (*map(key_problem, entry.keys), *(holder_key_problem(node.key) for node in entry.nodes))
         yield from ((key, problem) for problem in problems if problem is not None)
         for node in entry.nodes:
             if node.node in nodes:
-                yield key, f"{node.node} is listed twice"
+                yield key, f"{node.node} is listed more than once"
             nodes.add(node.node)
             yield from ((key, problem) for problem in _node_problems(file, entry, node))
 
@@ -290,21 +303,24 @@ def _unlisted_member_problem(member_id: str, others: list[str]) -> tuple[Key, st
     """`others` are the listed names that the epoch record lacks. One of them may be a misspelling of the member."""
     near = difflib.get_close_matches(member_id, others, n=1)
     if near:
-        return ("members", near[0]), f"no {near[0]} is in the epoch record; did you mean {member_id}?"
-    return ("members",), f"{member_id} is a member by the epoch record, but is not listed"
+        return ("members", near[0]), f"{near[0]} is not in the epoch record; did you mean {member_id}?"
+    return ("members",), f"{member_id} is in the epoch record, but is missing from this list"
 
 
 def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> Iterator[str]:
     if not has_form(node.node, SpiffeId) or member_of(node.node) != entry.id:
-        yield f"{node.node!r:.80} is not the name of a node under {entry.id}"
+        yield f"{node.node!r:.80} is not a valid node ID in the domain {entry.id}"
     if len(node.transport_key) != TRANSPORT_KEY_BYTES:
-        yield f"{node.node}: a transport key has {TRANSPORT_KEY_BYTES} bytes, not {len(node.transport_key)}"
+        yield (
+            f"{node.node}: the transport key must be {TRANSPORT_KEY_BYTES} bytes long, not"
+            f" {len(node.transport_key)}"
+        )
     if len(node.addresses) > ADDRESSES_MAX:
-        yield f"{node.node}: {len(node.addresses)} addresses; at most {ADDRESSES_MAX} are allowed"
+        yield f"{node.node} has {len(node.addresses)} addresses, but the maximum is {ADDRESSES_MAX}"
     for address in node.addresses:
         try:
             if dial_address(address) != address:
-                yield f"{node.node}: {address!r} is not written as {dial_address(address)}"
+                yield f"{node.node}: {address!r} must be written as {dial_address(address)}"
         except ValueError as exc:
             yield f"{node.node}: {exc}"
     # Earlier certificates may be for earlier keys of the node. A key without a certificate is reported elsewhere.
@@ -314,7 +330,7 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
         if (record.header.member, body.node, body.key) == (entry.id, node.node, node.key):
             certified.add(body.transport_key)
     if certified and node.transport_key not in certified:
-        yield f"{node.node}: its certificate is for other keys"
+        yield f"{node.node}: the node's certificate was issued for different keys"
 
 
 # Reading
@@ -341,7 +357,10 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
     for kind, of_kind in records.items():
         for record in of_kind:
             if record.header.kind != kind:
-                raise document.error(("records", kind), f"a record of kind {record.header.kind}")
+                raise document.error(
+                    ("records", kind),
+                    f"this list contains a record of a different kind ({record.header.kind})",
+                )
     try:
         file = CoalitionFile(
             name=values["name"],
@@ -368,8 +387,11 @@ def _require_stated_ids(document: TomlDocument, values: Mapping[str, Any], file:
     }
     for name, expected in pins.items():
         if values.get(name) != expected:
-            missing = f"missing; by the epoch records of this file it is {literal(expected)}"
-            problem = "not what the epoch records of this file say" if name in values else missing
+            missing = (
+                "this key is missing; according to the epoch records in this file, its value should be"
+                f" {literal(expected)}"
+            )
+            problem = "the value doesn't match the epoch records in this file" if name in values else missing
             raise document.error((name,), problem)
 
 
@@ -385,7 +407,11 @@ def format_coalition(file: CoalitionFile) -> str:
         newest = file.epochs[-1]
         lines += [f"epoch_number = {newest.header.number}", f"epoch = {quote(newest.id.hex())}"]
     if file.draft is not None:
-        lines += ["", "# The next epoch, and the signatures so far.", f"draft = {_encoded(file.draft)}"]
+        lines += [
+            "",
+            "# The draft of the next epoch, with the signatures collected so far.",
+            f"draft = {_encoded(file.draft)}",
+        ]
     for entry in file.members:
         lines += ["", "[[members]]", *_lines(entry, "id", "keys", "namespaces")]
         for node in entry.nodes:
@@ -407,7 +433,10 @@ def write_coalition(path: Path, file: CoalitionFile, *, replace: bool = True) ->
     """
     data = format_coalition(file).encode()
     if len(data) > COALITION_BYTES_MAX:
-        raise ConfigError(f"{path}: {len(data)} bytes; at most {COALITION_BYTES_MAX} are allowed")
+        raise ConfigError(
+            f"Can't write {path}: the file would be {len(data)} bytes, but the maximum is"
+            f" {COALITION_BYTES_MAX}."
+        )
     write_file(path, data, mode=PUBLIC, replace=replace)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from comity.node.client.column_forms import LABELS_MAX, PERSONS, ColumnShape
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.personal_names import describe_values, personal_columns
 
 ROWS_MIN: Final = 50
 """Fewer values do not show whether a text is a label that repeats, or belongs to one person."""
@@ -37,21 +37,21 @@ _THING: Final = (
     "|program|project|region|role|segment|service|shop|site|stage|state|status|store|team|test|type|unit|ward"
 )
 _TEXT_NAMES: Final[Mapping[str, str]] = {
-    "the name of a person": (
+    "a person's name": (
         rf"(?!.*(?:{_THING}) ?names?$).*(names?|naam|navn)|(.* )?(nom|nombre|nome|nm|first|last|given|initials|alias"
         rf"|login|handle|signature|by|{_SOMEBODY})"
     ),
-    "a way to reach a person": r".*(mail|phone|mobile)|(.* )?(tel|cell|fax|twitter|linkedin|whatsapp)",
+    "contact details": r".*(mail|phone|mobile)|(.* )?(tel|cell|fax|twitter|linkedin|whatsapp)",
     "a postal address": r"(.* )?(\w*address|addr|adresse|street)( line)?",
     "free text": r"(.* )?(comments?|notes?|remarks?|message|memo|feedback)",
 }
 """The names of texts that are withheld even if they repeat, as first names do in a table of orders."""
 _VALUE_NAMES: Final[Mapping[str, str]] = {
-    "the id of a person": rf"(.* )?({_SOMEBODY}) ?(id|key|no|nr|num|number|code|ref|uuid)",
-    "a key that leads back to the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
+    "a person's ID": rf"(.* )?({_SOMEBODY}) ?(id|key|no|nr|num|number|code|ref|uuid)",
+    "a key that identifies the row": r"(row |record )?(u?id|[ug]uid)|serial (no|number)",
     "a postal address": r"(.* )?(zip|post|postal) ?code|(.* )?(zip|plz)",
     "a date of birth": r"(.* )?(birth|born|bday|birthdate|dob|geboren)( (date|day|dt|at|on|year))?|.* of birth",
-    "an exact place": r"(.* )?(lat|lon|lng|latitude|longitude|geohash)",
+    "a precise location": r"(.* )?(lat|lon|lng|latitude|longitude|geohash)",
     "a secret": r"(.* )?(password|passwd|pwd|secret|token|pin|cvv|cvc|api key)( hash)?",
 }
 """The names that count for numbers and times too."""
@@ -75,9 +75,11 @@ def proposal_for(
     proposals: dict[str, ColumnProposal] = {}
     for shape in shapes:
         if shape.name.casefold() in classed:
-            proposals[shape.name] = ColumnProposal("withhold", "it is personal")
+            proposals[shape.name] = ColumnProposal("withhold", "it is classified as personal")
         elif shape.contact:
-            proposals[shape.name] = ColumnProposal("withhold", f"it holds {shape.contact}")
+            proposals[shape.name] = ColumnProposal(
+                "withhold", f"it contains {describe_values(shape.contact)}"
+            )
         elif what := named.get(shape.name) or _suggested_by_name(shape):
             proposals[shape.name] = ColumnProposal("withhold", f"its name suggests {what}")
         else:
@@ -103,31 +105,31 @@ def _is_flag(shape: ColumnShape) -> bool:
 
 def _by_values(shape: ColumnShape) -> ColumnProposal:
     if shape.type == "nested":
-        return ColumnProposal("withhold", "lists and fields can hold anything")
+        return ColumnProposal("withhold", "nested values can contain anything")
     if shape.type in ("text", "other"):
         return _for_text(shape)
     if not shape.rows and shape.type != "boolean":
         # pandas gives an empty column a numeric type, whatever it will contain.
-        return ColumnProposal("undecided", "it had no values in the runs so far")
+        return ColumnProposal("undecided", "it has been empty in every run so far")
     if shape.type == "whole":
         return _for_whole_numbers(shape)
     if shape.years >= _BIRTH_YEARS_MIN:
-        return ColumnProposal("withhold", "its dates span decades, as dates of birth do")
-    return ColumnProposal("keep", "it holds no text")
+        return ColumnProposal("withhold", "its dates span decades, like dates of birth")
+    return ColumnProposal("keep", "it contains no text")
 
 
 def _for_text(shape: ColumnShape) -> ColumnProposal:
     if shape.resembles and not _has_labels(shape):
-        return ColumnProposal("withhold", f"it seems to hold {shape.resembles}")
+        return ColumnProposal("withhold", f"it appears to contain {describe_values(shape.resembles)}")
     if shape.rows < ROWS_MIN:
-        return ColumnProposal("undecided", f"it has fewer than {ROWS_MIN} values to judge by")
+        return ColumnProposal("undecided", f"it has too few values to assess (fewer than {ROWS_MIN})")
     if 2 * shape.distinct > shape.rows:
         return ColumnProposal("withhold", "most of its values are distinct")
     if shape.distinct > LABELS_MAX:
-        return ColumnProposal("withhold", f"it has over {LABELS_MAX} different values")
+        return ColumnProposal("withhold", f"it has more than {LABELS_MAX} distinct values")
     if shape.type == "other":
-        return ColumnProposal("undecided", "Comity cannot read its type")
-    return ColumnProposal("keep", "its few values repeat")
+        return ColumnProposal("undecided", "Comity can't inspect its data type")
+    return ColumnProposal("keep", "it has only a few distinct values")
 
 
 def _has_labels(shape: ColumnShape) -> bool:
@@ -138,16 +140,16 @@ def _has_labels(shape: ColumnShape) -> bool:
 
 def _for_whole_numbers(shape: ColumnShape) -> ColumnProposal:
     if _numbers_the_rows(shape):
-        return ColumnProposal("withhold", "it numbers the rows, as a key does")
+        return ColumnProposal("withhold", "it looks like a row number or sequential key")
     if shape.digits < _LONG_DIGITS:
-        return ColumnProposal("keep", "its numbers are short")
+        return ColumnProposal("keep", "it contains only short numbers")
     if 2 * shape.distinct > shape.rows:
-        return ColumnProposal("withhold", "its numbers are long, and most are distinct")
+        return ColumnProposal("withhold", "it contains long, mostly distinct numbers")
     if shape.distinct > LABELS_MAX:
-        return ColumnProposal("withhold", f"it has over {LABELS_MAX} different long numbers")
+        return ColumnProposal("withhold", f"it contains more than {LABELS_MAX} distinct long numbers")
     if shape.digits >= _ACCOUNT_DIGITS:
-        return ColumnProposal("withhold", "its numbers are as long as those of telephones and cards")
-    return ColumnProposal("keep", "its few values repeat")
+        return ColumnProposal("withhold", "its values are long enough to be phone or card numbers")
+    return ColumnProposal("keep", "it has only a few distinct values")
 
 
 def _numbers_the_rows(shape: ColumnShape) -> bool:

@@ -34,8 +34,8 @@ class MemberConnectivity:
         """The pairs that cannot meet, in words."""
         named = {member for pair in self.apart for member in pair}
         if len(self.apart) == len(named) * (len(named) - 1) // 2:
-            return f"{listed(named)} cannot meet each other"
-        return "; ".join(f"{one} and {other} cannot meet" for one, other in self.apart)
+            return f"{listed(named)} can't reach each other"
+        return "; ".join(f"{one} and {other} can't reach each other" for one, other in self.apart)
 
 
 def connectivity_of(
@@ -59,12 +59,18 @@ def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning
     if links.apart:
         why = ", because no member has an address"
         if any(addresses.values()):
-            why = f" across machines{why} but the loopback. That works only if all nodes run on one machine"
-        hint = f"one member that the others can reach is enough: {ADD_ADDRESS}"
+            why = (
+                f" across machines{why} other than a loopback address, which works only if all nodes run on"
+                " the same machine"
+            )
+        hint = f"only one member needs an address that the others can reach; to set one, run: {ADD_ADDRESS}"
         return [warning("addresses", "cannot_meet", f"{links.pairs()}{why}", hint)]
     if links.depends_on:
-        text = f"every decision depends on {links.depends_on}: only it has an address, and the others meet through it"
-        hint = f"to add a second relay, another member runs: {ADD_ADDRESS}"
+        text = (
+            f"every decision depends on {links.depends_on}, because it is the only member with an address"
+            " and relays traffic between the others"
+        )
+        hint = f"to add a second relay, have another member run: {ADD_ADDRESS}"
         return [warning("addresses", "one_relay", text, hint)]
     return []
 
@@ -72,4 +78,4 @@ def meeting_warnings(addresses: Mapping[str, Sequence[str]]) -> list[FileWarning
 def listed(members: Iterable[str]) -> str:
     """Names in a sentence."""
     *first, last = sorted(members)
-    return f"{', '.join(first)} and {last}" if first else last
+    return f"{', '.join(first)}{',' if first[1:] else ''} and {last}" if first else last

@@ -57,7 +57,7 @@ def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
     from comity.node.coalition.epoch_view import bodies_missing, policies_of
 
     if file.coalition is None or not file.epochs or bodies_missing(file, file.epochs[-1]):
-        raise ConfigError(f"{home.coalition} lacks the policies of its epoch")
+        raise ConfigError(f"{home.coalition} doesn't contain the policies for its latest epoch.")
     if reach is None:
         has_run = home.store_at(read_config(home.config).store).exists() or home.has_run.exists()
         reach = Reach(file.name, file.coalition.hex(), assets=None if has_run else frozenset())

@@ -147,7 +147,7 @@ def endings_among(
         if _was_ended_on_purpose(core, last, group, keys() if ending.ends <= core.clock.now() else {}):
             if ending.ends <= core.clock.now():
                 continue
-            ending = replace(ending, obstacle="its successor was revoked. Sign a new one, or let it end")
+            ending = replace(ending, obstacle="its replacement was revoked. Sign a new one, or let it expire")
         endings.append(ending if newest[_series(last)] == last.id else replace(ending, is_noticed=False))
     return endings
 
@@ -297,13 +297,13 @@ def _ending(core: CoalitionCore, record: AnyRecord, names: dict[bytes, str]) -> 
         terms = tables_in_force(core.holdings).get(name)
         is_outdated = terms is None or terms_digest(terms) != record.body.terms
         return replace(
-            ending, obstacle="its terms have changed. Offer the table again" if is_outdated else ""
+            ending, obstacle="the table definition has changed. Offer the table again" if is_outdated else ""
         )
     ending = replace(ending, needs_key="holder" if record.role == "subject" else "organization")
     if is_a(record, NodeCertificate):
         return replace(ending, is_default=record.body.key == core.identity.author.signer.public)
     if is_a(record, Endorsement):
-        return replace(ending, obstacle="publish the maker's current files with `comity reference endorse`")
+        return replace(ending, obstacle="publish the vendor's current files with `comity reference endorse`")
     if is_a(record, Credential) and record.body.key == core.identity.author.signer.public:
         # Steps use the newest one for production, so renewing an older one would change their rights.
         in_use = last_automation(core)
@@ -318,20 +318,20 @@ def _described(record: AnyRecord, names: dict[bytes, str]) -> tuple[EndingKind, 
     """The kind of a record that ends, its name, and a phrase."""
     body, own = record.body, partial(_without_member, record.member)
     if isinstance(body, NodeCertificate):
-        return "certificate", own(body.node), f"the certificate of {own(body.node)}"
+        return "certificate", own(body.node), f"the certificate for {own(body.node)}"
     if isinstance(body, Credential):
-        return "credential", own(body.subject), f"the credential of {own(body.subject)}"
+        return "credential", own(body.subject), f"the credential for {own(body.subject)}"
     if isinstance(body, Offer):
-        return "offer", body.table, f"the offer of {body.table}"
+        return "offer", body.table, f"the offer for table {body.table}"
     if isinstance(body, Transition):
         assets = assets_as_written(body.asset)
         if body.type == "release":
             return "waiver", assets, f"the waiver for {assets}"
         where = "another coalition" if body.type == "cross" else f"tier {body.tier_to}"
-        return "agreement", assets, f"the agreement that data go to {where} in {assets}"
+        return "agreement", assets, f"the agreement to move data to {where} for {assets}"
     if not isinstance(body, Observation):
         noun = record.header.kind.replace("_", " ")
-        return "reference", record.header.kind, f"the record of {noun} {record.id.hex()[:12]}"
+        return "reference", record.header.kind, f"the {noun} record {record.id.hex()[:12]}"
     if body.claim == RELEASED_TO:
         asset = assets_as_written(names.get(record.header.subject[0], "an asset"))
         return "agreement", asset, f"the agreement to share {asset} with {body.parameters.get(MEMBER)}"
@@ -339,7 +339,7 @@ def _described(record: AnyRecord, names: dict[bytes, str]) -> tuple[EndingKind, 
     return (
         "review",
         assets,
-        f"the {'authorship' if body.claim == AUTHORED else 'review'} of the code of {assets}",
+        f"the code {'authorship record' if body.claim == AUTHORED else 'review'} for {assets}",
     )
 
 
@@ -353,9 +353,12 @@ def _obstacle(core: CoalitionCore, ending: Ending) -> str:
     if ending.is_default and ending.kind != "consent":
         return ending.obstacle
     if core.restored.unconfirmed() is not None:
-        return f"a restore may have lost its revocation. Confirm the restore first: {core.restored.command}"
+        return (
+            "it may have been revoked after the restored backup was taken. Confirm the restore first by"
+            f" running: {core.restored.command}"
+        )
     if core.holdings.sets_aside(bytes.fromhex(ending.id)):
-        return "a restore may have lost its withdrawal. Sign a new one"
+        return "it may have been withdrawn after the restored backup was taken. Sign a new one instead"
     return ending.obstacle
 
 
@@ -440,7 +443,7 @@ def _owner_policies(core: CoalitionCore, member: str) -> list[VerifiedRecord[Own
 
 
 def recognition_endings(core: CoalitionCore) -> Iterator[Ending]:
-    cure = "change its end under [[recognises]] in the policy, and publish that"
+    cure = "change its `until` date under [[recognises]] in the policy, then publish the policy"
     recognitions = (entry for bundle in core.policies for entry in bundle.policy.recognises)
     for entry in (entry for entry in recognitions if entry.not_after):
         name, times = entry.name, (entry.made, entry.not_after)
@@ -448,7 +451,7 @@ def recognition_endings(core: CoalitionCore) -> Iterator[Ending]:
             _id_of(entry.coalition, name, entry.not_after),
             "recognition",
             name,
-            f"the recognition of {name}",
+            f"the recognition of coalition {name}",
             core.identity.member,
             *times,
         )
@@ -464,7 +467,7 @@ def token_endings(home: Home, member: str) -> list[Ending]:
 
 
 def token_ending(token: WorkerToken, member: str) -> Ending:
-    what = f"the token of the worker {token.name}"
+    what = f"the token for worker {token.name}"
     return Ending(
         _id_of(b"", token.name, token.ends), "token", token.name, what, member, token.issued, token.ends
     )

@@ -141,7 +141,7 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
 def bodies_missing(file: CoalitionFile, epoch: SignedRecord) -> list[str]:
     """The taxonomy and the policies that an epoch names and the file does not hold."""
     return [
-        f"the {kind} {digest.hex()[:16]} of epoch {epoch.header.number}"
+        f"{kind} {digest.hex()[:16]} for epoch {epoch.header.number}"
         for kind, digest in epoch_of(epoch).governing()
         if _with_body(file, kind, digest) is None
     ]
@@ -174,7 +174,7 @@ def _body(record: SignedRecord, form: type[B]) -> B:
         return decode_body(record, form)
     except DecodeError as exc:
         kind, member = record.header.kind, record.header.member
-        raise ConfigError(f"the {kind} {record.id.hex()[:16]} of {member} cannot be read: {exc}") from exc
+        raise ConfigError(f"Can't read {kind} record {record.id.hex()[:16]} from {member}: {exc}") from exc
 
 
 def classes_of(taxonomy: Taxonomy | None) -> list[Plain]:
@@ -327,7 +327,7 @@ def _policy_changes(old: Plain, new: Plain) -> list[Plain]:
     if not rows and old["text"] != new["text"]:
         rows.append(
             _change("rules", name, "changed", old["text"], new["text"])
-            | {"note": "other comments, spaces or order; each rule stays as it was"}
+            | {"note": "only comments, whitespace, or rule order changed"}
         )
     with_sentence = [[rule for rule in policy["rules"] if rule["sentence"]] for policy in (old, new)]
     rows += _list_changes("sentence", "id", *with_sentence, prefix=f"{name}/", text="sentence")

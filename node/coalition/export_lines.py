@@ -54,7 +54,9 @@ def with_exports(
             continue
         export = _export_of(entry, _lifted_rules(rules, asset, classes))
         if len(export.columns) > COLUMNS_MAX:
-            raise document.error(("assets", position, "keep"), f"an export has at most {COLUMNS_MAX} columns")
+            raise document.error(
+                ("assets", position, "keep"), f"an export can have at most {COLUMNS_MAX} columns"
+            )
         compiled.append(_with_personal(replace(asset, export=export), export.personal))
     return tuple(compiled)
 
@@ -62,18 +64,27 @@ def with_exports(
 def _require_effect(document: TomlDocument, position: int, entry: AssetEntry) -> None:
     for line in ("keep_personal", "plain"):
         if getattr(entry, line) and entry.keep is None:
-            raise document.error(("assets", position, line), "this line needs `keep` in the same entry")
+            raise document.error(("assets", position, line), "this setting requires `keep` in the same entry")
     is_open = entry.keep == (WILDCARD,)
     if is_open and entry.keep_personal:
-        text = 'personal columns leave only from a list: name the columns in `keep` instead of "*"'
+        text = (
+            "personal columns can only be exported with an explicit allowlist. List the columns in `keep`"
+            ' instead of using "*".'
+        )
         raise document.error(("assets", position, "keep_personal"), text)
     for line in ("keep_personal", "plain", *(() if is_open else ("keep",))):
         for name in getattr(entry, line) or ():
             if name.startswith((WILDCARD, BY_CLASS)):
-                text = f'{name!r:.80} is not a column: name each column, or write keep = ["*"] alone'
+                text = (
+                    f'{name!r:.80} is not a column name. List each column by name, or use keep = ["*"] on'
+                    " its own."
+                )
                 raise document.error(("assets", position, line), text)
     if is_open and entry.withhold:
-        text = 'keep = ["*"] lets these columns leave: list the columns in `keep`, or write `drop` for these'
+        text = (
+            'keep = ["*"] would still export these columns. List the allowed columns in `keep`, or move'
+            " these columns to `drop`."
+        )
         raise document.error(("assets", position, "withhold"), text)
 
 
@@ -83,7 +94,7 @@ def _require_consistent(document: TomlDocument, position: int, entry: AssetEntry
         for other in others:
             for name in getattr(entry, other) or ():
                 if folded(name) in names:
-                    text = f"{name!r:.80} stands in `{other}`, too: keep one of them"
+                    text = f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
                     raise document.error(("assets", position, line), text)
 
 

@@ -18,32 +18,42 @@ def tolerance(members: int, quorum: int = 0) -> str:
         quorum: votes that its epoch requires, if it requires more than its size does.
     """
     if members == SOLO:
-        return "a coalition of one decides by itself; to work with partners, found a second coalition"
+        return (
+            "a single-member coalition makes its own decisions; to work with partners, create a second"
+            " coalition"
+        )
     if members <= FAULTLESS_MAX:
         return (
-            f"a coalition of {members} works and tolerates no fault: "
-            "every member has to be up and honest for a decision"
+            f"a coalition of {members} members has no fault tolerance, so every decision requires all"
+            " members to be online and honest"
         )
     faults = faults_tolerated(members)
     if quorum > quorum_of(members):
         down = members - quorum
         return (
-            f"a coalition of {members} asks for {quorum} votes, more than the {quorum_of(members)} that its size"
-            f" asks for: it tolerates {_members_phrase(faults, 'that lies', 'that lie')}, and decides with at most"
-            f" {_members_phrase(down, 'down', 'down')}"
+            f"a coalition of {members} members that requires {quorum} votes instead of the default"
+            f" {quorum_of(members)} tolerates"
+            f" {_members_phrase(faults, 'that is dishonest', 'that are dishonest')} and can make decisions"
+            f" with at most {_members_phrase(down, 'offline', 'offline')}"
         )
-    what = _members_phrase(faults, "that lies or is down", "that lie or are down")
-    return f"a coalition of {members} decides with {quorum_of(members)} votes and tolerates {what}"
+    what = _members_phrase(faults, "that is dishonest or offline", "that are dishonest or offline")
+    return (
+        f"a coalition of {members} members needs {quorum_of(members)} votes for a decision and tolerates"
+        f" {what}"
+    )
 
 
 def absence_tolerated(members: int, quorum: int = 0) -> str:
     """How many members may be offline while sites still answer questions."""
     if absent := members - max(quorum, quorum_of(members)):
         return (
-            f"Sites answer questions while at most {absent} of the {members} members"
-            f" {'is' if absent == 1 else 'are'} absent."
+            f"Sites can respond to pooled queries as long as no more than {absent} of the {members} members"
+            f" {'is' if absent == 1 else 'are'} offline."
         )
-    return f"A coalition of {members} tolerates no absent member: sites answer questions only while all nodes run."
+    return (
+        f"In a coalition of {members}, sites can respond to pooled queries only while every member's node is"
+        " running."
+    )
 
 
 def _members_phrase(count: int, one: str, several: str) -> str:

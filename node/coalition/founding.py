@@ -74,11 +74,14 @@ def draft_genesis(
     least = quorum_of(len(entries)) if entries else 0
     if quorum and not least <= quorum <= len(entries):
         raise ConfigError(
-            f"a quorum of {quorum} of {len(entries)} members is not possible: it has to be at least {least}, which "
-            f"is the default, and at most {len(entries)}"
+            f"Invalid quorum {quorum} for {len(entries)} members. The quorum must be between {least} (the"
+            f" default) and {len(entries)}."
         )
     if author.member not in {entry.id for entry in entries}:
-        raise ConfigError(f"{author.member} drafts the coalition, so its own card has to be among the cards")
+        raise ConfigError(
+            f"The card for {author.member} is missing. The organization that drafts a coalition must include"
+            " its own card."
+        )
     body = Epoch(
         salt=NO_SALT,
         coalition_name=name,
@@ -109,15 +112,18 @@ def suites_of(members: Iterable[Member]) -> tuple[str, ...]:
 def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:
     problem = epoch_problem(body)
     if problem is not None:
-        raise ConfigError(f"these parts do not make a configuration version: {problem[1]}")
+        raise ConfigError(f"Can't create a valid epoch: {problem[1]}")
     if len(body.members) > MEMBERS_MAX:
-        raise ConfigError(f"there are {len(body.members)} members, and a coalition has at most {MEMBERS_MAX}")
+        raise ConfigError(
+            f"A coalition can have at most {MEMBERS_MAX} members, but this one would have"
+            f" {len(body.members)}."
+        )
     require_begun(body, number, now)
     try:
         msgspec.convert(msgspec.to_builtins(body, builtin_types=(bytes,)), Epoch, strict=True)
         return author.write("epoch", body, now, name="epoch", number=number)
     except (DecodeError, msgspec.ValidationError) as exc:
-        raise ConfigError(f"these parts do not make a configuration version: {exc}") from exc
+        raise ConfigError(f"Can't create a valid epoch: {exc}") from exc
 
 
 def governing_records(
@@ -138,14 +144,16 @@ def digest_of(body: Taxonomy | Policy) -> bytes:
 
 def digests_of(policies: Sequence[NamedPolicy]) -> tuple[bytes, ...]:
     if not 1 <= len(policies) <= POLICIES_MAX:
-        raise ConfigError(f"there are {len(policies)} policies, and a coalition has 1 to {POLICIES_MAX}")
+        raise ConfigError(
+            f"A coalition must have 1 to {POLICIES_MAX} policies, but this one would have {len(policies)}."
+        )
     names = [entry.name for entry in policies]
     if len(set(names)) != len(names):
-        raise ConfigError("two policies have the same name: change `name` in one of them")
+        raise ConfigError("Two policies have the same name. Change `name` in one of them.")
     tables = [terms.name for entry in policies for terms in entry.policy.tables]
     if twice := [name for name in tables if tables.count(name) > 1]:
         raise ConfigError(
-            f"two policies describe the table {twice[0]}: remove its [[tables]] from one of them"
+            f"Table {twice[0]} is defined in two policies. Remove its [[tables]] entry from one of them."
         )
     return tuple(digest_of(entry.policy) for entry in policies)
 
@@ -155,7 +163,7 @@ def epoch_of(record: SignedRecord) -> Epoch:
     try:
         return decode_body(record, Epoch)
     except DecodeError as exc:
-        raise ConfigError(f"this is not an epoch record: {exc}") from exc
+        raise ConfigError(f"Not a valid epoch record: {exc}") from exc
 
 
 # Signing
@@ -176,7 +184,9 @@ def sign_draft(
     """
     coalition = file.coalition
     if coalition is None:
-        raise ConfigError("the file has no draft to sign; `comity coalition new` drafts one")
+        raise ConfigError(
+            "The file contains no draft to sign. To draft a coalition, run `comity coalition new`."
+        )
     own = replace(author, coalition=coalition)
     draft = file.draft
     if draft is not None:
@@ -185,7 +195,8 @@ def sign_draft(
         draft = add_signature(draft, own.signer)
     elif own.signer.public not in file.keys_of(own.member):
         raise ConfigError(
-            f"{own.member} is not a member of this coalition with this key; `comity coalition admit CARD` admits it"
+            f"{own.member} is not a member of this coalition, or is registered with a different key. To"
+            " admit it, an existing member must run `comity coalition admit CARD`."
         )
     members = with_node(file.members, card)
     records = file.records
@@ -202,9 +213,9 @@ def require_begun(body: Epoch, number: int, now: int) -> None:
     """
     if body.started > now + ASK_AHEAD_S:
         raise ConfigError(
-            f"epoch {number} begins at {date_of(body.started)}, but this machine's clock says {date_of(now)}. Set the"
-            " clock that is wrong. If the clock of the drafting member was wrong, that member has to draft it again;"
-            " or wait until then"
+            f"Epoch {number} starts at {date_of(body.started)}, but the time on this machine is"
+            f" {date_of(now)}. Correct whichever clock is wrong. If the drafting member's clock was wrong,"
+            " have that member create the draft again, or wait until the start time."
         )
 
 
@@ -215,7 +226,10 @@ def certify(author: Author, card: Card, now: int, *, days: int, number: int) -> 
         ConfigError: the card has one key for both purposes, so the part that holds connections could sign records.
     """
     if card.transport_key == card.node_key.value:
-        raise ConfigError(f"{card.node} has one key for transport and records; `comity node init` makes two")
+        raise ConfigError(
+            f"{card.node} uses the same key for network transport and for signing records. It needs two"
+            " separate keys, which `comity node init` creates."
+        )
     body = NodeCertificate(
         salt=NO_SALT,
         node=card.node,
@@ -329,11 +343,12 @@ def _require_key(file: CoalitionFile, author: Author, draft: SignedRecord) -> No
         if _is_leaving(file, author):
             return
         listed = ", ".join(member.id for member in members)
-        raise ConfigError(f"{author.member} is not a member in this draft; the members are {listed}")
+        raise ConfigError(f"{author.member} is not a member in this draft. The members are: {listed}")
     if not any(author.signer.public in member.keys for member in members if member.id == author.member):
         raise ConfigError(
-            f"the key that signs is no key of {author.member} in this draft, so its signature would not count. Name a "
-            "key that the draft has, with --organization-key FILE; or have the draft made again, with the present card"
+            f"The draft doesn't list this signing key for {author.member}, so the signature would be"
+            " invalid. Use --organization-key FILE to sign with a key that the draft lists, or ask for a"
+            " new draft based on your current card."
         )
 
 

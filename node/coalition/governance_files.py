@@ -102,7 +102,7 @@ class PolicySource(NamedPolicy):
         wrong = [p for p in self.problems() if p.severity == "error"]
         if wrong:
             listed = "; ".join(f"{self.rules_path}:{p.line}:{p.column}: {p.message}" for p in wrong)
-            raise ConfigError(f"the rules do not compile; `comity policy lint` says more: {listed}")
+            raise ConfigError(f"The rules don't compile (run `comity policy lint` for details): {listed}")
 
 
 def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
@@ -110,7 +110,8 @@ def read_policies(paths: Iterable[Path]) -> list[PolicySource]:
     sources = [read_policy(path) for path in paths]
     if not sources:
         raise ConfigError(
-            "a coalition has at least one policy: --policy FILE; `comity policy template` starts one"
+            "A coalition needs at least one policy. Pass one with --policy FILE. To generate a starter"
+            " policy, run `comity policy template`."
         )
     for source in sources:
         source.require_sound()
@@ -161,7 +162,7 @@ def read_taxonomy(path: Path | None) -> Taxonomy:
     names = [entry.name for entry in read.classes]
     for index, entry in enumerate(read.classes):
         if names.index(entry.name) != index:
-            raise document.error(("classes", index, "name"), f"{entry.name} stands twice")
+            raise document.error(("classes", index, "name"), f"{entry.name} is defined more than once")
         if entry.within is not None and entry.within not in names:
             raise document.unknown_value(("classes", index, "within"), "class", entry.within, names)
     classes = tuple(AuthorityClass(**msgspec.structs.asdict(entry)) for entry in read.classes)
@@ -172,15 +173,18 @@ def _content(path: Path, bytes_max: int, texts: Mapping[Path, str] | None) -> by
     if texts is None:
         return read_file(path, bytes_max)[0]
     if path not in texts:
-        raise ConfigError(f"{path}: this file is missing, unreadable, too long or not UTF-8")
+        raise ConfigError(f"{path}: the file is missing, unreadable, too large, or not valid UTF-8")
     if len(data := texts[path].encode()) > bytes_max:
-        raise ConfigError(f"{path}: this file is longer than {bytes_max} bytes")
+        raise ConfigError(f"{path}: the file exceeds the size limit of {bytes_max} bytes")
     return data
 
 
 def _require_no_cedar(document: TomlDocument, path: Path, texts: Mapping[Path, str] | None) -> None:
     if path.exists() if texts is None else path in texts:
-        problem = f'missing, so {path.name} would not count: write rules = "{path.name}", or remove it'
+        problem = (
+            f'this key is missing, so {path.name} would be ignored. Add rules = "{path.name}", or delete'
+            " that file."
+        )
         raise document.error(("rules",), problem)
 
 
@@ -192,7 +196,9 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             reported by `PolicySource.problems` instead.
     """
     if path.suffix == ".cedar":
-        raise ConfigError(f"{path} has only rules: name the policy file (TOML) that names these rules")
+        raise ConfigError(
+            f"{path} contains only Cedar rules. Pass the TOML policy file that references it instead."
+        )
     document = parse_toml(_content(path, FILE_BYTES_MAX, texts), FILE_BYTES_MAX, str(path))
     document.require_kind(POLICY)
     read = document.convert(PolicyFile, WANTED | WANTED_OF_POLICY)
@@ -283,7 +289,10 @@ def _without(entry: AssetRule, shared: Sequence[ColumnClass]) -> AssetRule:
 def _require_approvals(document: TomlDocument, read: PolicyFile) -> None:
     for index, entry in enumerate(read.releases):
         if entry.each_version and not entry.approvals:
-            problem = "each_version needs approvals: name the class of authority that approves each version"
+            problem = (
+                "`each_version` requires `approvals`. List the authority class that must approve each"
+                " version."
+            )
             raise document.error(("releases", index, "each_version"), problem)
 
 
@@ -302,10 +311,12 @@ def _recognitions(
         except ConfigError as exc:
             raise document.error((*key, "roots"), str(exc)) from exc
         if roots.coalition in by_coalition:
-            raise document.error((*key, "roots"), f"an earlier entry recognises {roots.name} already")
+            raise document.error((*key, "roots"), f"an earlier entry already recognizes {roots.name}")
         end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
         if entry.until and end <= 0:
-            raise document.error((*key, "until"), "this day is long past: remove the entry instead")
+            raise document.error(
+                (*key, "until"), "this date is too far in the past. Remove the entry instead."
+            )
         classes = dict(sorted(entry.classes.items()))
         by_coalition[roots.coalition] = Recognition(
             **msgspec.structs.asdict(roots), tier=entry.tier, classes=classes, not_after=end
@@ -346,7 +357,9 @@ def _shared_classes(document: TomlDocument, read: PolicyFile) -> tuple[ColumnCla
             continue
         for name in names:
             if not has_form(kind, Code):
-                raise document.error(("column_classes", kind), f"the class is not {WANTED['column_class']}")
+                raise document.error(
+                    ("column_classes", kind), f"invalid class name; expected {WANTED['column_class']}"
+                )
             _require_classable(document, ("column_classes", kind), name)
             classed[ColumnClass(column_spelled(name), kind)] = None
     return tuple(classed)
@@ -356,10 +369,15 @@ def _require_classable(document: TomlDocument, key: Key, name: str) -> None:
     """Check a name in the list of a class. The key ends with that class."""
     is_wildcard = name.startswith(WILDCARD)
     if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
-        text = f"{name!r:.80} is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
+        text = (
+            f"{name!r:.80} is not a valid wildcard. Use `*` followed by 1 to {WORDS_MAX} words, such as"
+            " *email."
+        )
         raise document.error(key, text)
     if key[-1] == PLAIN and key[0] != "assets":
-        raise document.error(key, f"{PLAIN} belongs into the column_classes of an entry")
+        raise document.error(
+            key, f"`{PLAIN}` can only be used in the `column_classes` of an [[assets]] entry"
+        )
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:

@@ -79,21 +79,35 @@ def parse_code(pasted: str) -> Code:
     Raises:
         Refused: `code_wrong`.
     """
-    text, again = _unwrapped(pasted), "copy the whole code again; the invitation is not used up"
+    text, again = (
+        _unwrapped(pasted),
+        "Copy the entire code and try again. This attempt did not use up the invitation.",
+    )
     stated = re.match(rf"{PREFIX}([0-9a-f]{{{_LENGTH_DIGITS}}})", text)
     if not text.startswith(PREFIX):
-        raise Refused("code_wrong", f"the code is cut or mistyped: it has to begin with {PREFIX}", hint=again)
+        raise Refused(
+            "code_wrong",
+            f"The invitation code is truncated or mistyped. It must start with {PREFIX}",
+            hint=again,
+        )
     body = text[len(PREFIX) + _LENGTH_DIGITS : -_CHECK_DIGITS]
     # The length itself may be mistyped.
     if stated and len(text) < int(stated[1], 16) and not _framed(body).endswith(text[-_CHECK_DIGITS:]):
-        message = f"the code is cut: it has {len(text)} of {int(stated[1], 16)} characters"
+        message = (
+            f"The invitation code is truncated. It has {len(text)} of the expected {int(stated[1], 16)}"
+            " characters."
+        )
         raise Refused("code_wrong", message, hint=again)
     if _framed(body) != text:
-        raise Refused("code_wrong", "the code is mistyped: its checksum does not fit", hint=again)
+        raise Refused(
+            "code_wrong", "The invitation code is mistyped. Its checksum doesn't match.", hint=again
+        )
     try:
         code = msgspec.msgpack.decode(base64.b32decode(body.upper() + "=" * (-len(body) % 8)), type=Code)
         return msgspec.structs.replace(code, addresses=dial_addresses(code.addresses))
     except (ValueError, msgspec.MsgspecError, RecursionError) as exc:
         raise Refused(
-            "code_wrong", "this version of Comity cannot read the code", hint="ask for a new code"
+            "code_wrong",
+            "This version of Comity can't read the invitation code.",
+            hint="Ask the inviter for a new code.",
         ) from exc

@@ -50,7 +50,7 @@ class Introduction(msgspec.Struct, frozen=True):
         """Raises: ConfigError: the card is malformed, or its key has not signed it in this context."""
         card = parse_card(self.card)
         if not verify_signature(card.organization_key, _statement(self.card, context), self.proof):
-            raise ConfigError(f"the card of {card.member} is not signed with its organization key")
+            raise ConfigError(f"The card for {card.member} is not signed with that organization's key.")
         return card
 
 
@@ -116,7 +116,7 @@ def unpacked(data: bytes, form: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(data, type=form)
     except (msgspec.MsgspecError, RecursionError, UnicodeError) as exc:
-        raise ConfigError(f"a message of the invitation cannot be read: {exc!s:.200}") from exc
+        raise ConfigError(f"Can't read an invitation message: {exc!s:.200}") from exc
 
 
 @dataclass(frozen=True, slots=True)

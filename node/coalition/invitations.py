@@ -95,7 +95,12 @@ class Invitations:
         """
         folder = Folder.of(self.home, key)
         if not folder.has_command or key in self._served:
-            raise Refused("not_found", "no command waits for this invitation", 404, "comity coalition invite")
+            raise Refused(
+                "not_found",
+                "No running command is waiting for this invitation.",
+                404,
+                "comity coalition invite",
+            )
         ways: list[tuple[str | None, bytes, tuple[str, ...]]] = [
             (None, b"", read_card(self.home.card).addresses)
         ]
@@ -105,10 +110,13 @@ class Invitations:
             direct = transport.connected().difference(transport.relayed(), service.former)
             peers.sort(key=lambda peer: peer.name not in transport.dialled())
             ways += [(peer.name, peer.transport_key, peer.addresses) for peer in peers if peer.name in direct]
-        problem = "this node has no address, and no member with an address relays for it now"
+        problem = (
+            "The invitee can't reach this node. It has no address, and no member with an address is"
+            " currently relaying for it."
+        )
         for via, via_key, addresses in sorted(ways, key=lambda way: all(map(is_local, way[2]))):
             if addresses and not await self._make_room(via):
-                problem = "this node has too many open invitations"
+                problem = "This node has too many open invitations."
             elif addresses:
                 folder.write(noted := Invitation(until, coalition, via))
                 if await self.nursery.start(self._serve, key, noted):
@@ -116,7 +124,12 @@ class Invitations:
                     return {"via": via or "", "via_key": via_key.hex(), "addresses": outer or [*addresses]}
                 self._served.pop(key)[1].cancel()
         self._forget(key)
-        raise Refused("invitation_unreachable", problem, 409, "let another member invite, or try again later")
+        raise Refused(
+            "invitation_unreachable",
+            problem,
+            409,
+            "Ask another member to send the invitation, or try again later.",
+        )
 
     async def _make_room(self, via: str | None) -> bool:
         """Forget the oldest invitations that have ended, until one more fits. Return whether it does."""

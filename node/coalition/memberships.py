@@ -125,7 +125,8 @@ def place_of(home: Home, coalition: bytes) -> Home:
         return first
     if len(home.coalitions()) >= COALITIONS_MAX:
         raise ConfigError(
-            f"{home.path} has {COALITIONS_MAX} coalitions, which is the maximum: use another node directory"
+            f"{home.path} already has the maximum of {COALITIONS_MAX} coalitions. Use a different node"
+            " directory."
         )
     return further
 
@@ -157,6 +158,6 @@ def require_new_name(home: Home, file: CoalitionFile) -> None:
         is_before = any(epoch.id == before for epoch in membership.file.epochs)
         if (membership.file.name, membership.belonging.part) == (file.name, "member") and not is_before:
             raise ConfigError(
-                f"this node belongs to another coalition already that is named {file.name!r:.80}: ask for a draft with"
-                " another name, or leave that coalition first"
+                f"This node already belongs to another coalition named {file.name!r:.80}. Ask for a draft"
+                " with a different name, or leave that coalition first."
             )

@@ -37,11 +37,11 @@ def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
             the message names the files.
     """
     if not copies:
-        raise ConfigError("no coalition file is given")
+        raise ConfigError("No coalition files were specified.")
     for copy in copies:
         if copy.file.coalition is None:
             raise ConfigError(
-                f"{copy.source}: there is no configuration version in this file; `comity coalition new` drafts one"
+                f"{copy.source} contains no epoch or draft. To draft a coalition, run `comity coalition new`."
             )
         try:
             verified(copy.file)
@@ -65,10 +65,10 @@ def _require_same_coalition(first: Copy, other: Copy) -> None:
     if other.file.coalition == first.file.coalition:
         return
     if first.file.epochs or other.file.epochs:
-        raise ConfigError(f"{other.source} belongs to another coalition than {first.source}")
+        raise ConfigError(f"{other.source} and {first.source} belong to different coalitions.")
     raise ConfigError(
-        f"{other.source} has another draft than {first.source}, and each draft is another coalition. Agree on one "
-        "file, and have everyone sign copies of that one"
+        f"{other.source} and {first.source} contain different drafts, and each draft would create a separate"
+        " coalition. Agree on one file, and have every member sign a copy of it."
     )
 
 
@@ -81,8 +81,8 @@ def _merged_epochs(copies: Sequence[Copy]) -> dict[int, SignedRecord]:
             source, known = by_number.get(number, (copy.source, record))
             if known.id != record.id:
                 raise ConfigError(
-                    f"{copy.source} has another epoch {number} than {source}. Agree on one draft, and have everyone "
-                    "sign copies of that one"
+                    f"{copy.source} and {source} contain different versions of epoch {number}. Agree on one"
+                    " draft, and have every member sign a copy of it."
                 )
             by_number[number] = (source, merge_signatures(known, record))
     return {number: record for number, (_, record) in by_number.items()}
@@ -108,8 +108,9 @@ def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
             other = kept[header.member, header.kind, header.name, header.number]
             if _certified_keys(other) != _certified_keys(record):
                 raise ConfigError(
-                    f"{copy.source} certifies other keys for {header.name} under number {header.number} than another "
-                    f"file. {header.member} has to say which file is right, and sign that file again"
+                    f"{copy.source} and another file certify different keys for {header.name} under the same"
+                    f" certificate number ({header.number}). Ask {header.member} to confirm which file is"
+                    " correct and sign that file again."
                 )
     return [*kept.values(), *nameless.values()]
 
@@ -127,7 +128,7 @@ def _merged_members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
             known = by_id.get(entry.id, entry)
             if (known.keys, known.namespaces) != (entry.keys, entry.namespaces):
                 raise ConfigError(
-                    f"{copy.source} has other keys or namespaces for {entry.id} than another file"
+                    f"{copy.source} and another file list different keys or namespaces for {entry.id}."
                 )
             nodes = {node.node: node for node in known.nodes}
             for node in entry.nodes:
@@ -139,6 +140,6 @@ def _merged_members(copies: Sequence[Copy]) -> tuple[MemberEntry, ...]:
 def _merged_node(source: str, known: NodeEntry, node: NodeEntry) -> NodeEntry:
     """A node with the addresses of both entries."""
     if (known.key, known.transport_key) != (node.key, node.transport_key):
-        raise ConfigError(f"{source} has other keys for {node.node} than another file")
+        raise ConfigError(f"{source} and another file list different keys for {node.node}.")
     addresses = tuple(dict.fromkeys((*known.addresses, *node.addresses)))
     return NodeEntry(node.node, node.key, node.transport_key, addresses)

@@ -37,9 +37,7 @@ def require_members(option: str, named: Iterable[str], members: Sequence[str]) -
     """Raises: ConfigError: a name is not a member. The message suggests the nearest member."""
     for name in named:
         if name not in members:
-            raise ConfigError(
-                f"{option} {name}: this is not a member of the coalition; {nearest(name, members)}"
-            )
+            raise ConfigError(f"{option}: {name} is not a member of the coalition; {nearest(name, members)}")
 
 
 def name_warnings(
@@ -110,7 +108,7 @@ def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWa
             read_toml(file, FILE_BYTES_MAX),
             ("assets", index, "pattern"),
             "pattern_unmatched",
-            f"{pattern.id} matches no asset that the node knows",
+            f"{pattern.id} doesn't match any asset known to the node",
             f"did you mean {pattern.member}/{meant}?",
         )
         for file, patterns in listed
@@ -200,10 +198,12 @@ def _member_warnings(
     for name in named:
         if name not in members:
             only = (
-                ", so it gets only data that cross into one of its coalitions" if "recipients" in key else ""
+                ", so it can only receive data that is transferred to one of its own coalitions"
+                if "recipients" in key
+                else ""
             )
             yield warning_at(
-                document, key, "unknown_member", f"no member is {name}{only}", nearest(name, members)
+                document, key, "unknown_member", f"{name} is not a member{only}", nearest(name, members)
             )
 
 
@@ -214,5 +214,5 @@ def _approval_warnings(
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:
-                key, message = ("releases", index, "approvals"), f"no class of authority is {name}"
+                key, message = ("releases", index, "approvals"), f"unknown authority class {name}"
                 yield warning_at(document, key, "name_unpublished", message, nearest(name, classes))

@@ -40,9 +40,10 @@ class NearNames:
                 continue
             if missed := Comparison(self._policy, self._policy).lost_by_name(meant, asset):
                 yield (
-                    f"{AssetName.of_id(asset).written_path} nearly matches the stricter entry"
-                    f" {assets_as_written(entry.pattern)}, which would: {'; '.join(missed)}. Correct the name, or give"
-                    " the asset its own entry in the policy"
+                    f"{AssetName.of_id(asset).written_path} almost matches the stricter policy entry"
+                    f" {assets_as_written(entry.pattern)}, under which Comity would {'; '.join(missed)}. If"
+                    " the asset name is a typo, correct it. Otherwise, add a separate policy entry for the"
+                    " asset."
                 )
 
     def _corrections(self, asset: str) -> Iterator[tuple[str, str]]:

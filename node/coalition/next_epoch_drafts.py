@@ -72,9 +72,14 @@ def draft_successor(
             not make an epoch.
     """
     if not file.epochs:
-        raise ConfigError("the coalition is not founded yet, because signatures of its genesis are missing")
+        raise ConfigError(
+            "The coalition has not been created yet, because not all members have signed its first epoch."
+        )
     if file.draft is not None:
-        raise ConfigError(f"epoch {file.draft.header.number} is being signed already: finish it first")
+        raise ConfigError(
+            f"A draft of epoch {file.draft.header.number} is already awaiting signatures. Finish signing it"
+            " first."
+        )
     newest = file.epochs[-1]
     before, number = epoch_of(newest), newest.header.number + 1
     listed = _entries(file, author, changes)
@@ -95,10 +100,11 @@ def draft_successor(
     }
     if changes.get("ballots") and len(wanted) < BALLOTS_FROM:
         raise ConfigError(
-            f"ballots help coalitions of at least {BALLOTS_FROM} members: in a smaller one, a quorum is all members"
+            f"Ballots require at least {BALLOTS_FROM} members. In a smaller coalition, a quorum already"
+            " consists of all members."
         )
     if changes.get("ballots") and before.ballot_keys and not changes.get("upgrade"):
-        raise ConfigError("the coalition has ballots already, so nothing would change")
+        raise ConfigError("The coalition already uses ballots, so there is nothing to change.")
     parts |= {BALLOT_KEYS: (), "critical": tuple(name for name in before.critical if name != BALLOT_KEYS)}
     if (changes.get("ballots") or before.ballot_keys) and len(wanted) >= BALLOTS_FROM:
         voter = changes.get("voter")
@@ -132,11 +138,13 @@ def _members_after(before: Epoch, changes: Changes) -> list[str]:
     present, leaving = {member.id for member in before.members}, changes.get("without", "")
     coming = {card.member for card in changes.get("cards", ())}
     if already := coming & present:
-        raise ConfigError(f"{min(already)} is a member already")
+        raise ConfigError(f"{min(already)} is already a member.")
     if leaving and leaving not in present:
-        raise ConfigError(f"{leaving} is not a member; the members are {', '.join(sorted(present))}")
+        raise ConfigError(f"{leaving} is not a member. The members are: {', '.join(sorted(present))}")
     if present == {leaving}:
-        raise ConfigError("the last member cannot leave: to end the coalition, stop its node")
+        raise ConfigError(
+            "The last member can't leave a coalition. To shut down the coalition, stop that member's node."
+        )
     return sorted((present | coming) - {leaving})
 
 
@@ -146,8 +154,9 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
     new = set(suites) - set(before.suites)
     if new and len(before.members) > 1 and engine_for(before.engines, ENGINES)[1] < Edition.FOURTH:
         raise ConfigError(
-            f"nodes before Comity 0.3.0 cannot verify a key of the suite {min(new)}, and this coalition still accepts"
-            " them. Upgrade all nodes, and bring the draft of `comity coalition upgrade` into force first"
+            f"Nodes older than Comity 0.3.0 can't verify {min(new)} keys, and this coalition still allows"
+            " such nodes. First upgrade all nodes, then run `comity coalition upgrade` and have the members"
+            " sign its draft."
         )
     return suites
 
@@ -155,7 +164,7 @@ def _suites_after(before: Epoch, members: Sequence[Member]) -> tuple[str, ...]:
 def _engines_after(before: Epoch, *, upgrade: bool) -> dict[str, Any]:
     if upgrade and before.engines == (engine_id(),):
         raise ConfigError(
-            "the coalition judges by the newest rules that this version of Comity knows already"
+            "The coalition already uses the newest evaluation rules that this version of Comity supports."
         )
     if upgrade or not any(engine in ENGINES for engine in before.engines):
         return {"engines": (engine_id(),), "vectors": vectors_digest()}
@@ -178,7 +187,7 @@ def _ballot_key_after(entry: MemberEntry, before: Epoch, chosen: Mapping[str, Pu
         return key
     if not entry.nodes:
         raise ConfigError(
-            f"the coalition file lists no node of {entry.id}, and ballots need one of each member"
+            f"The coalition file lists no node for {entry.id}. Ballots require a node for every member."
         )
     return entry.nodes[0].key
 
@@ -230,16 +239,16 @@ def draft_keys(
     before = file.keys_of(author.member)
     unknown = [key_id(key).hex()[:16] for key in drop if key not in before]
     if unknown:
-        raise ConfigError(f"{unknown[0]} is not a key of {author.member} in the newest configuration version")
+        raise ConfigError(f"The latest epoch doesn't list key {unknown[0]} for {author.member}.")
     keys = (*(key for key in before if key not in drop), *(key for key in add if key not in before))
     if not 1 <= len(keys) <= KEYS_MAX:
         raise ConfigError(
-            f"{author.member} would have {len(keys)} keys, and an organization has 1 to {KEYS_MAX}"
+            f"An organization must have 1 to {KEYS_MAX} keys, but {author.member} would have {len(keys)}."
         )
     newest = epoch_of(file.epochs[-1]) if file.epochs else None
     is_voter_new = newest is not None and newest.ballot_keys and voter not in (None, *newest.ballot_keys)
     if keys == before and not is_voter_new:
-        raise ConfigError(f"{author.member} has these keys already: nothing would change")
+        raise ConfigError(f"{author.member} already has exactly these keys, so there is nothing to change.")
     if author.signer.public not in keys and signer is not None and signer.public in set(before) & set(keys):
         # A node keeps one signature of each member, so two keys that are both in force must not both sign.
         author = replace(author, signer=signer)
@@ -247,8 +256,8 @@ def draft_keys(
     if author.signer.public not in keys and drafted.draft is not None:
         if signer is None or signer.public not in keys:
             raise ConfigError(
-                "the key that signs is dropped, so a new key has to sign, too: name its private file or its address"
-                " with --add"
+                "You are removing the key that signs this change, so a new key must also sign it. Pass the"
+                " new key's private key file or key address to --add."
             )
         drafted = replace(drafted, draft=add_signature(drafted.draft, signer))
     return completed(drafted)

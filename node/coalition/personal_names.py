@@ -42,7 +42,7 @@ _PART: Final = "( (address|line|name|street|postal code|zip( code)?))?"
 """A part of an address."""
 
 _CLEAR: Final[Mapping[str, str]] = {
-    "an e-mail address": (
+    "an email address": (
         "e ?mail( ?(address|adresse|adres|addr|id))?|mail ?(address|adresse)|courriel"
         "|correo( electronico)?|posta elettronica|e ?post(adress)?|メール(アドレス)?|邮箱|电子邮件"
     ),
@@ -52,7 +52,7 @@ _CLEAR: Final[Mapping[str, str]] = {
         "|tel( ?nr)?|numero (de )?telef(one|ono)|telefoonnummer|movil|celular|cellulare|電話番号|电话"
         "|手机号?|телефон"
     ),
-    "the name of a person": (
+    "a person's name": (
         "(first|last|middle|maiden|given|family|fore|sur|nick|birth|user) ?name|name (first|last)"
         f"|{_SOMEBODY} (full |preferred )?name"
         "|surname|lname|fname|(vor|nach|zu|familien|geburts|kunden|patienten|mitarbeiter|benutzer)name"
@@ -71,7 +71,7 @@ _CLEAR: Final[Mapping[str, str]] = {
         "|strasse|hausnummer|strassenname|wohnort|(wohn|post|liefer|rechnungs)(an|adresse)(schrift)?"
         "|adresse postale|domicilio|direccion|indirizzo|endereco|woonadres|huisnummer|住所"
     ),
-    "a number of a person": (
+    "a personal ID number": (
         "ssn|social security( ?(no|nr|num|number))?|(national|citizen|passport|personal) ?(id|no|number)"
         "|passport|passnummer|driver s? ?licen[cs]e( ?(no|number))?"
         "|(steuer|versicherten|sozialversicherungs|ausweis) ?(id|nummer|nr)|nhs ?(no|number)|mrn"
@@ -80,11 +80,11 @@ _CLEAR: Final[Mapping[str, str]] = {
         "|patienten ?(id|nr|nummer)|matrikelnummer"
         "|codice fiscale|person ?nummer|personnr|cpr( ?(nr|nummer))?|pesel|身份证号?|マイナンバー"
     ),
-    "an account of a person": (
+    "a bank account or card number": (
         "iban|(bank|card|credit card|debit card) ?(account|no|nr|num|number|pan)|kontonummer"
         "|kreditkarten(nummer|nr)|numero (de )?(tarjeta|carte|compte)"
     ),
-    "an address of a device": (
+    "an IP address or device ID": (
         "ip( ?(v ?4|v ?6|addr|address|adresse))|(browser|client|remote|source|user|visitor) ip|remote addr"
         "|mac address|imei"
     ),
@@ -93,7 +93,7 @@ _CLEAR: Final[Mapping[str, str]] = {
 Dutch, the languages of Scandinavia, Polish, Russian, Japanese and Chinese. Spaces stand between words; accents are left
 out."""
 _OF_PERSONS: Final[Mapping[str, str]] = {
-    "the name of a person": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
+    "a person's name": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
     "a postal address": (
         "address( line)?|adresse|adres|adress|street|direccion|zip( ?code)?|post ?code|postal code|plz"
         "|postleitzahl|code postal|codigo postal"
@@ -154,7 +154,12 @@ def _words(name: str) -> list[str]:
 
 _PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_unaccented(names)})") for what, names in _CLEAR.items()}
 _PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
-_TELLING: Final = frozenset(("the name of a person", "a date of birth"))
+_VALUE_LABELS: Final[Mapping[str, str]] = {
+    "e-mail addresses": "email addresses",
+    "telephone numbers": "phone numbers",
+    "names of persons": "people's names",
+}
+_TELLING: Final = frozenset(("a person's name", "a date of birth"))
 """A table with such a column is one of persons."""
 
 
@@ -165,3 +170,8 @@ def _kind_of(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
         return ""
     name = " ".join(words)
     return next((what for what, pattern in patterns.items() if pattern.fullmatch(name)), "")
+
+
+def describe_values(kind: str) -> str:
+    """Return the display name of a kind of values. Steps report these kinds, so the reported names can't change."""
+    return _VALUE_LABELS.get(kind, kind)

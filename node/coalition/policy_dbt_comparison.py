@@ -61,15 +61,18 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
     """
     file = path / "target" / "manifest.json" if path.is_dir() else path
     if path.is_dir() and not file.exists():
-        raise ConfigError(f"{file} does not exist: run `dbt parse` in {path}, or name the manifest itself")
+        raise ConfigError(
+            f"{file} does not exist. Run `dbt parse` in {path}, or pass the path to the manifest."
+        )
     data, _ = read_file(file, MANIFEST_BYTES_MAX)
     try:
         return dbt_tables(msgspec.json.decode(data))
     except msgspec.DecodeError as exc:
-        raise ConfigError(f"{file}: this is not a manifest of dbt, because it is not JSON: {exc}") from exc
+        raise ConfigError(f"{file} is not a dbt manifest, because it is not valid JSON: {exc}") from exc
     except ConfigError as exc:
         raise ConfigError(
-            f"{file}: {exc}; name the folder of the project, or its target/manifest.json"
+            f"Can't read {file}. Pass the dbt project directory or its target/manifest.json. The error was:"
+            f" {exc}"
         ) from exc
 
 
@@ -98,8 +101,11 @@ def compare_with_dbt(
             differences += _class_differences(index, entries.rules[index], table, stated, asset)
         elif stated:
             column, data_class = next(iter(stated.items()))
-            message = f"{_label(table, column)} is {data_class} in dbt, and no pattern matches {asset}"
-            hint = "add an entry with this pattern"
+            message = (
+                f"{_label(table, column)} is classified as {data_class} in dbt, but no policy pattern"
+                f" matches {asset}"
+            )
+            hint = "add an [[assets]] entry that matches this asset"
             differences.append(_Difference(("assets",), "dbt_ungoverned", message, hint, table.id, column))
     obligations = _obligations_by_entry(policy)
     for index, group in governed.items():
@@ -129,7 +135,8 @@ def _stated_classes(table: DbtTable) -> dict[str, str]:
                 classes[column] = msgspec.convert(meta["comity"], DbtStatement).data_class
             except msgspec.ValidationError as exc:
                 text = (
-                    f"meta.comity of {_label(table, column)} in dbt is not of the form {{data_class: health}}"
+                    f"Invalid meta.comity for {_label(table, column)} in dbt. Expected a mapping such as"
+                    " {data_class: health}"
                 )
                 raise ConfigError(f"{text}: {exc}") from exc
     return classes
@@ -143,10 +150,10 @@ def _class_differences(
     index: int, rule: AssetRule, table: DbtTable, stated: Mapping[str, str], asset: str
 ) -> Iterator[_Difference]:
     """Data classes that differ, and columns that the policy lacks."""
-    entry = f"an entry for {asset} before this one" if rule.pattern.endswith("*") else "this entry"
+    entry = f"a new entry for {asset} above this one" if rule.pattern.endswith("*") else "this entry"
     if "" in stated and not class_within(rule.data_class, stated[""]):
-        message = f"{table.id} is {stated['']} in dbt, and {rule.data_class} here"
-        hint = f"write {stated['']} in {entry}, or correct dbt"
+        message = f"{table.id} is classified as {stated['']} in dbt, but as {rule.data_class} in this policy"
+        hint = f"use {stated['']} in {entry}, or correct the dbt project"
         yield _Difference(("assets", index, "data_class"), "dbt_class_differs", message, hint, table.id)
     key, listed = ("assets", index, "columns"), {c.name: c.column_class for c in rule.columns}
     for column in table.columns:
@@ -154,12 +161,12 @@ def _class_differences(
         named = _label(table, column)
         if here is not None:
             if wanted not in (None, here):
-                message = f"{named} is {wanted} in dbt, and {here} here"
-                hint = f"write {wanted} in {entry}, or correct dbt"
+                message = f"{named} is classified as {wanted} in dbt, but as {here} in this policy"
+                hint = f"use {wanted} in {entry}, or correct the dbt project"
                 yield _Difference(key, "dbt_class_differs", message, hint, table.id, column)
         elif listed and (wanted or table.contract):
-            message = f"{named} is not listed here, so it is withheld"
-            hint = f"list it in {entry}, {f'as {wanted}' if wanted else 'with its class'}"
+            message = f"{named} is not listed in this entry, so it will be withheld"
+            hint = f"list the column {f'as {wanted}' if wanted else 'with its class'} in {entry}"
             yield _Difference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
@@ -168,8 +175,11 @@ def _missing_in_contracts(index: int, rule: AssetRule, tables: Sequence[DbtTable
     if all(table.contract for table in tables):
         known = {column_spelled(column) for table in tables for column in table.columns}
         for column in (listed.name for listed in rule.columns if listed.name not in known):
-            message = f"{column} is not in the contract of {' or '.join(table.id for table in tables[:3])}"
-            hint = "remove it here, or add it to the contract"
+            message = (
+                f"column {column} is not in the dbt contract for"
+                f" {' or '.join(table.id for table in tables[:3])}"
+            )
+            hint = "remove the column from this entry, or add it to the contract"
             key = ("assets", index, "columns")
             yield _Difference(key, "dbt_column_missing", message, hint, tables[0].id, column)
 
@@ -219,8 +229,11 @@ def _types_changed(
         for table in tables:
             for name, kind in table.types.items():
                 if name.casefold() in named and kind and not re.search(_TYPES[wanted], kind, re.IGNORECASE):
-                    message = f"{table.id}: {obligation.code} makes {name} {wanted}, and the project declares {kind}"
-                    hint = f"data_type: {'bigint' if wanted == 'integer' else wanted}"
+                    message = (
+                        f"{table.id}: the `{obligation.code}` obligation changes the type of {name} to"
+                        f" {wanted}, but the dbt project declares it as {kind}"
+                    )
+                    hint = f"set `data_type: {'bigint' if wanted == 'integer' else wanted}` in dbt"
                     yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)
 
 
@@ -240,8 +253,12 @@ def _unmatched_patterns(
             yield pattern, None
             continue
         rest = parsed.path[len(name) :] or ("/**" if near in schemas else "")
-        hint = f"did you mean {parsed.member}/{near}{rest}?" if near else "remove it if the model is gone"
-        message = f"{pattern} matches nothing in the dbt project"
+        hint = (
+            f"did you mean {parsed.member}/{near}{rest}?"
+            if near
+            else "remove the entry if the model no longer exists"
+        )
+        message = f"{pattern} doesn't match anything in the dbt project"
         yield pattern, _Difference(("assets", index, "pattern"), "dbt_pattern_unmatched", message, hint)
 
 

@@ -22,21 +22,22 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     """
     edition = engine_for(engines, ENGINES)[1]
     wider = (
-        ". When all nodes run this version of Comity, `comity coalition upgrade` drafts a configuration version"
-        " with wider limits"
+        " Once all nodes run this version of Comity, run `comity coalition upgrade` to draft an epoch with"
+        " higher limits and newer features."
     )
     for entry in policies:
         exceeded = excess(entry.policy, edition)
         if exceeded is not None:
             is_new = not exceeded.most and exceeded.what != "column_classes"
-            problem = "needs an upgrade" if is_new else "is too large"
-            message = f"the policy {entry.name} {problem}: {in_words(exceeded)}"
+            problem = "requires a coalition upgrade" if is_new else "is too large"
+            message = f"Policy {entry.name} {problem}: {in_words(exceeded)}."
             raise ConfigError(message if excess(entry.policy, max(BOUNDS)) else message + wider)
         if edition < Edition.FIFTH and (name := next(_exempt_from_a_class(entry.policy), "")):
             raise ConfigError(
-                f"the policy {entry.name} needs an upgrade, or {name} would keep its class{wider}"
+                f"Policy {entry.name} requires a coalition upgrade. Without it, column {name} would keep its"
+                f" class even though it is listed as `plain`.{wider}"
             )
-        require_known_rules(entry.policy.rules, edition, f"the policy {entry.name}")
+        require_known_rules(entry.policy.rules, edition, f"Policy {entry.name}")
 
 
 def _exempt_from_a_class(policy: Policy) -> Iterator[str]:
@@ -54,6 +55,6 @@ def require_known_rules(rules: str, edition: Edition, place: str) -> None:
     """
     if rule := rule_beyond(rules, edition):
         raise ConfigError(
-            f"{place}: {rule}, which the coalition's rules of judging do not have yet. When all nodes run this"
-            " version of Comity, run `comity coalition upgrade`"
+            f"{place}: {rule}, which the coalition's evaluation rules don't support yet. Once all nodes run"
+            " this version of Comity, run `comity coalition upgrade`."
         )

@@ -88,7 +88,8 @@ class PolicyText:
         lines, first = self.document.text.split("\n"), (self.document.line_of(("assets", position)) or 1) - 1
         if not lines[first].lstrip().startswith("[["):
             raise ConfigError(
-                f"{self.document.source}: begin each entry with [[assets]], so that lines can be added"
+                f"Can't edit {self.document.source} automatically. Give each asset entry its own [[assets]]"
+                " header instead of using an inline table."
             )
         pattern = AssetName.of_id(self.entry_for(asset)["pattern"])
         if "*" not in pattern.path:

@@ -300,67 +300,85 @@ class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 WANTED: Final = {
-    "approvals": "a list of at most 32 classes of authority",
-    "assets": "a list of tables, each begun with [[assets]]",
-    "classes": "1 to 256 tables, each begun with [[classes]]",
-    "column_class": "a name of lower-case letters, digits and underscores, e.g. quasi_identifier",
-    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes]',
-    "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
-    "data_class": "a class in lower case, e.g. health/released",
+    "approvals": "a list of at most 32 authority classes",
+    "assets": "an array of [[assets]] tables",
+    "classes": "an array of 1 to 256 [[classes]] tables",
+    "column_class": (
+        "a name consisting of lowercase letters, digits, and underscores, such as quasi_identifier"
+    ),
+    "column_classes": (
+        'a set of lists such as personal = ["email"], either in an asset entry or under [column_classes]'
+    ),
+    "columns": (
+        "a table that maps columns to classes (for an asset), or a list of column names (for a purpose)"
+    ),
+    "data_class": "a lowercase class name, such as health/released",
     "each_version": "true or false",
-    "issuers": "a list of members' domains",
-    "name": "a name in lower case; of a purpose or a table with letters, digits and underscores",
-    "observers": "a list of members' domains",
-    "pattern": "an asset id, or a pattern such as */released or clinic-north.example/**; a star is a whole part",
-    "purposes": "a list of tables, each begun with [[purposes]]",
-    "recipients": 'a list of members, such as clinic-north.example, or ["*"] for every member',
-    "releases": "a list of at most 256 tables, each begun with [[releases]]",
-    "sealed": 'a list of data classes such as ["health"], above the first line in square brackets',
-    "sentences": "a sentence of at most 255 characters for each rule, by its @id",
-    "rows_by": "the name of a column, of at most 255 characters",
-    "rules": "the path of a Cedar file, relative to this file",
+    "issuers": "a list of member domains",
+    "name": "a lowercase name (purpose and table names may contain only letters, digits, and underscores)",
+    "observers": "a list of member domains",
+    "pattern": (
+        "an asset ID or a pattern such as */released or clinic-north.example/** (a * must be an entire path"
+        " segment)"
+    ),
+    "purposes": "an array of [[purposes]] tables",
+    "recipients": 'a list of member domains such as ["clinic-north.example"], or ["*"] for all members',
+    "releases": "an array of at most 256 [[releases]] tables",
+    "sealed": 'a list of data classes such as ["health"], placed before the first table header',
+    "sentences": "a table that maps each rule's @id to a sentence of at most 255 characters",
+    "rows_by": "a column name of at most 255 characters",
+    "rules": "the path to a Cedar file, relative to this file",
     "unbound": "true or false",
-    "ways": f"a list of {', '.join(WAYS)}",
-    "weight": "parts per million: an integer from 0 to 1000000",
-    "observation_weight": "parts per million: an integer from 0 to 1000000",
-    "weight_min": "parts per million: an integer from 0 to 1000000",
-    "within": "the name of a wider class",
+    "ways": f"a list of execution modes ({', '.join(WAYS)})",
+    "weight": "an integer from 0 to 1000000 (parts per million)",
+    "observation_weight": "an integer from 0 to 1000000 (parts per million)",
+    "weight_min": "an integer from 0 to 1000000 (parts per million)",
+    "within": "the name of a parent class",
 }
 WANTED_OF_POLICY: Final = {
-    "closed": 'a list of data classes such as ["outgoing"], above the first line in square brackets',
+    "closed": 'a list of data classes such as ["outgoing"], placed before the first table header',
     **dict.fromkeys(
         ("keep", "keep_personal", "plain", "withhold"), 'a list of columns, such as ["ward", "days"]'
     ),
-    "harmless": 'a list of values in quotes, such as ["help@shop.example"]',
-    "own_writes": 'a list of calls, such as ["to_csv"]',
+    "harmless": 'a list of strings, such as ["help@shop.example"]',
+    "own_writes": 'a list of function or method names, such as ["to_csv"]',
     "drop": 'a list of columns, such as ["ssn"]',
-    "mask": 'columns with a text or an integer, such as { email = "hidden" }, or a list of columns',
+    "mask": (
+        "a list of columns, or a table that maps columns to a replacement string or integer, such as {"
+        ' email = "hidden" }'
+    ),
     "pseudonymize": 'a list of columns, such as ["patient_id"]',
     "generalize": 'a table such as { born = "year", zip = { first = 2 }, age = { step = 10 } }',
-    "without_listed": 'a column with its list, such as { patient_id = "withdrawals" }',
-    "only_listed": 'a column with its list, such as { patient_id = "consents" }',
+    "without_listed": 'a table that maps a column to a list asset, such as { patient_id = "withdrawals" }',
+    "only_listed": 'a table that maps a column to a list asset, such as { patient_id = "consents" }',
     "without_flagged": 'a list of columns, such as ["opted_out"]',
     "min_group": 'a table such as { by = ["ward", "sex"], size = 5 }',
-    "min_count": "columns with their least value, such as { persons = 5 }",
-    "by": "a column, or a list of columns",
-    **dict.fromkeys(("size", "first", "step"), "an integer from 1, without quotes"),
-    "classes": 'a table from the other coalition\'s classes to yours, such as { regional = "shared" }',
-    "recognises": f"a list of at most {RECOGNITIONS_MAX} tables, each begun with [[recognises]]",
-    "roots": "the path of a roots file, relative to this file",
+    "min_count": "a table that maps columns to their minimum value, such as { persons = 5 }",
+    "by": "a column name or a list of columns",
+    **dict.fromkeys(("size", "first", "step"), "a positive integer, without quotes"),
+    "classes": 'a table that maps the other coalition\'s classes to yours, such as { regional = "shared" }',
+    "recognises": f"an array of at most {RECOGNITIONS_MAX} [[recognises]] tables",
+    "roots": "the path to a roots file, relative to this file",
     "tier": "a trust tier from 0 to 3",
-    "until": "a day without quotes, such as 2028-01-01",
-    "tables": f"a list of at most {TABLES_MAX} tables, each begun with [[tables]]",
-    "person": "the name of one column",
-    "keys": 'columns with their type or their values, such as { ward = "text", sex = ["female", "male"] }',
-    "measures": 'columns with their type, such as { days = "integer" }',
-    "type": "one of text, integer, decimal, float, date and boolean, in quotes",
+    "until": "a date without quotes, such as 2028-01-01",
+    "tables": f"an array of at most {TABLES_MAX} [[tables]] entries",
+    "person": "a single column name",
+    "keys": (
+        'a table that maps columns to a type or a list of values, such as { ward = "text", sex ='
+        ' ["female", "male"] }'
+    ),
+    "measures": 'a table that maps columns to types, such as { days = "integer" }',
+    "type": 'one of "text", "integer", "decimal", "float", "date", or "boolean"',
     "places": "an integer from 0 to 9",
     "values": f"a list of 1 to {VALUES_MAX} values",
-    "bins": "ascending numbers such as [0, 10, 100], or { from = 0, to = 100, step = 5 }",
-    "edges": "ascending numbers such as [25, 30]",
+    "bins": (
+        "a list of ascending numbers such as [0, 10, 100], or a range such as { from = 0, to = 100, step ="
+        " 5 }"
+    ),
+    "edges": "a list of ascending numbers, such as [25, 30]",
     "least_group": f"an integer from {LEAST_GROUP} to 1000000",
-    "askers": "a list of one or more members' domains; without this line, all members may ask",
-    "approval": 'one class of authority, such as "data-protection-officer"',
+    "askers": "a list of one or more member domains (omit this key to let all members submit queries)",
+    "approval": 'a single authority class, such as "data-protection-officer"',
     "zeros": "true or false",
     "questions_per_day": "an integer from 1 to 1000000",
 }

@@ -101,7 +101,7 @@ def _require_named(
         if not is_used:
             known = sorted({*named, *(other for _, other in uses)} - {name})
             raise source.lines.document.error(
-                key, f"no rule names the class {name}; {nearest(name, near or known)}"
+                key, f"class {name} is not used by any rule; {nearest(name, near or known)}"
             )
 
 
@@ -129,7 +129,10 @@ def check_lines(
     for line in source.lines:
         entry = entries[line.position]
         if (wider := _earlier_wider_entry(entries, line.position)) is not None:
-            text = f"this line never applies: the earlier entry {wider.pattern} matches first. Move this entry up"
+            text = (
+                f"this setting never applies, because the earlier entry {wider.pattern} matches first. Move"
+                " this entry above it."
+            )
             raise document.error(line.key, text)
         assets = foresee(entry)
         if line.verb in REPLACING:
@@ -139,9 +142,7 @@ def check_lines(
         spelled = {name.casefold(): name for name in known}
         for name in (name for name in line.columns if name.casefold() not in spelled and name[0] != WILDCARD):
             for near in get_close_matches(name.casefold(), spelled, 1, _NEAR - 0.1):
-                yield str(
-                    document.error(line.key, f"no known column is {name}; did you mean {spelled[near]}?")
-                )
+                yield str(document.error(line.key, f"unknown column {name}; did you mean {spelled[near]}?"))
     _require_classes_apply(source)
 
 
@@ -157,12 +158,16 @@ def _require_classes_apply(source: PolicySource) -> None:
         first = _earlier_wider_entry(entries, position)
         if first is None:
             continue
-        cure = "Keep one of them" if first.pattern == entry.pattern else "Move this entry up"
-        why = f"never applies: the earlier entry {first.pattern} matches first. {cure}"
+        cure = (
+            "Remove one of the two entries."
+            if first.pattern == entry.pattern
+            else "Move this entry above it."
+        )
+        why = f"never applies, because the earlier entry {first.pattern} matches first. {cure}"
         if first.data_class != entry.data_class:
-            raise document.error(("assets", position, "data_class"), f"this class {why}")
+            raise document.error(("assets", position, "data_class"), f"this data class {why}")
         if "keep" in document.values["assets"][position] and first.export != entry.export:
-            raise document.error(("assets", position, "keep"), f"this line {why}")
+            raise document.error(("assets", position, "keep"), f"this allowlist {why}")
 
 
 def _require_kept(
@@ -193,11 +198,12 @@ def _require_kept(
                 column for asset in assets for column in asset.permitted.allowed(asset.written)
             )
             cure = (
-                f"Add `keep = [{', '.join(map(quote, kept)) or '...'}]` to the entry, with the other columns that may"
-                " leave. Its lines then hold whatever a column inherits"
+                f"Add `keep = [{', '.join(map(quote, kept)) or '...'}]` to the entry, listing the other"
+                " columns that may be exported. With an allowlist, the entry's settings apply regardless of"
+                " which classes a column inherits."
             )
             raise source.lines.document.error(
-                line.key, f"{name} would still be dropped, because it {cause}. {cure}"
+                line.key, f"column {name} would still be dropped, because it {cause}. {cure}"
             )
 
 

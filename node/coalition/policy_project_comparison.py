@@ -53,7 +53,7 @@ class ProjectComparison:
             hint = (
                 f'add an entry with pattern = {quote(f"*/{name}")} and data_class = "outgoing" or "internal"'
             )
-            message = f"{name} has no entry of its own, but {reason}"
+            message = f"{name} has no policy entry of its own, but {reason}"
             yield warning(self._document.source, "asset_unclassified", message, hint)
         yield from self._find_undecided_columns()
 
@@ -95,7 +95,10 @@ class ProjectComparison:
             )
             if renamed := self._renames.get(position):
                 hint = f"likely renamed to {renamed}; {hint}"
-            message = f"{assets_as_written(entry.pattern)} is stale: it matches no asset in the project"
+            message = (
+                f"{assets_as_written(entry.pattern)} is stale because it doesn't match any asset in the"
+                " project"
+            )
             yield warning_at(self._document, ("assets", position, "pattern"), "entry_stale", message, hint)
 
     @cached_property
@@ -205,14 +208,14 @@ class ProjectComparison:
                 elif folded(column) in personal and not lines.decides(spelled, [PERSONAL]):
                     undecided.append(f"{column} (kept, but personal)")
             key = ("assets", positions[entry.pattern], "pattern")
-            hint = "list each column in `keep`, `withhold`, or `mask`, or run `comity policy review`"
+            hint = "list each column under `keep`, `withhold`, or `mask`, or run `comity policy review`"
             if is_retired(entry):
                 message = f"{name} is retired in the policy, but still exists in the project"
                 hint = 'delete the asset, or set data_class = "outgoing" and run `comity policy review`'
                 yield warning_at(self._document, key, "column_undecided", message, hint)
             elif undecided:
-                message = f"the export {name} has undecided columns: {first_of(undecided)}"
+                message = f"export {name} has undecided columns: {first_of(undecided)}"
                 yield warning_at(self._document, key, "column_undecided", message, hint)
             elif not entry.export.columns and not table.tableless:
-                message = f"the export {name} keeps no columns, so its step will fail"
+                message = f"export {name} has an empty allowlist, so its step will fail"
                 yield warning_at(self._document, key, "column_undecided", message, hint)

@@ -5,39 +5,41 @@ from __future__ import annotations
 from typing import Final
 
 TAXONOMY_TEMPLATE: Final = """\
-# The taxonomy of a coalition: its published classes of authority.
+# The coalition's taxonomy. It defines the authority classes (roles) that credentials can grant.
 
 [[classes]]
 name = "data-steward"
-# The weight of an intent of this class, in parts per million.
+# The weight of an intent (a step's request to run) submitted under this class, in parts per million.
+# A policy can require a minimum weight with `weight_min`.
 weight = 600000
 
 [[classes]]
 name = "data-protection-officer"
 weight = 800000
-# Members that may issue credentials of this class. If the list is empty, all members may.
+# The members that may issue credentials with this class. An empty list allows all members.
 issuers = []
 
 [[classes]]
 name = "agent"
 weight = 200000
-# A class may be within a wider class. Rules that name the wider class apply to it, too.
+# A class can have a parent class. Rules that refer to the parent class also apply to this one.
 # within = "data-steward"
 """
 POLICY_TEMPLATE: Final = """\
-# A policy of a coalition: the governed assets, their classes, and the file with the rules.
+# A coalition policy. It lists the governed assets, assigns their classes, and references the Cedar rules file.
 name = "main"
 rules = "policy.cedar"
-# The weight that an intent must reach, in parts per million.
+# The minimum weight that an intent (a step's request to run) must have, in parts per million.
+# An intent's weight is based on its authority class (see taxonomy.toml) and any supporting evidence.
 weight_min = 0
-# The weight that is added for each other member that found the intent or its inputs good.
+# The weight contributed by each other member that has reported a passing check on the intent or its inputs.
 observation_weight = 100000
-# Members whose failed checks count against assets that are not theirs.
+# The members whose failed checks can invalidate assets that belong to other members.
 observers = []
-# Data classes whose tables are encrypted. A step gets their keys only under its permit.
+# The data classes whose tables are encrypted. A step needs a permit to get the decryption keys.
 # sealed = ["health"]
 
-# The governed assets. The first rule whose pattern matches an asset applies to it.
+# The governed assets. Each asset uses the first entry whose pattern matches it.
 [[assets]]
 pattern = "*/patients"
 data_class = "health"
@@ -45,23 +47,24 @@ data_class = "health"
 [[assets]]
 pattern = "*/released"
 data_class = "released"
-# The column that groups the rows. Rules with min_group_rows need it.
+# The column to group rows by. Required by rules that use min_group_rows.
 rows_by = "inst"
-# All columns of the asset, in their order, each with its class. A column that is missing here is not written.
+# Every column of the asset, in order, with its class. Columns that aren't listed here are not written.
 columns = { inst = "quasi_identifier", time = "plain", status = "plain" }
-# To class some columns without listing all, write instead: column_classes = { quasi_identifier = ["inst", "*zip"] }
+# To classify only some columns instead of listing all of them, use:
+# column_classes = { quasi_identifier = ["inst", "*zip"] }
 
-# A sentence for the people whom a rule concerns, by the rule's @id.
+# The explanation that users see when a rule applies to their step, keyed by the rule's @id.
 [sentences]
-quasi-identifiers = "Columns by which somebody could be recognised are left out."
+quasi-identifiers = "Columns that could identify an individual are withheld."
 
-# A purpose that the data may be used for, and the columns that it needs.
+# A purpose for which the data may be used, and the columns needed for that purpose.
 [[purposes]]
 name = "survival_study"
 columns = ["time", "status"]
 
-# The members that may get copies of data of one class, and the classes of authority that have to approve.
-# The writer's node decides by this before each copy. Without any release, everybody may get copies.
+# A release lists the members that may receive copies of a data class, and the authority classes that must approve.
+# The node that wrote the asset checks this before each copy. If there are no releases, anyone may receive copies.
 # [[releases]]
 # data_class = "released"
 # recipients = ["*"]
@@ -69,7 +72,7 @@ columns = ["time", "status"]
 # each_version = true
 """
 RULES_TEMPLATE: Final = """\
-// Rules of a policy (docs/spec/policy.md). If no permit applies, everything is refused.
+// The policy's Cedar rules (see docs/spec/policy.md). Anything that no `permit` rule allows is refused.
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
 @id("base-columns") permit(principal, action == Action::"include", resource is Column);
 
@@ -77,15 +80,16 @@ RULES_TEMPLATE: Final = """\
 forbid(principal, action == Action::"include", resource is Column)
 when { resource.column_class == "quasi_identifier" };
 
-// docs/rules.md has twenty rules to copy. docs/reference/rule-attributes.md lists all that a rule can name.
+// See docs/rules.md for example rules that you can copy.
+// See docs/reference/rule-attributes.md for the attributes that rules can use.
 
-// A rule can also mask, generalize or pseudonymize values, and filter rows. docs/policy-reference.md has all forms.
+// Rules can also mask, generalize, or pseudonymize values, and filter rows. See docs/policy-reference.md for details.
 // @id("patients-unnamed") @mode("restrict") @reason("personal_values")
 // @obliges("pseudonym(columns=patient_id); coarser(columns=born, to=year); fixed(columns=notes)")
 // forbid(principal, action == Action::"materialize", resource in DataClass::"released");
 
-// For a message or a payment, somebody has to approve first. `!context.reversible` would also match every write that
-// does not keep the version before.
+// Require approval for steps with external effects, such as sending a message or a payment. To also require approval
+// for every write that doesn't retain the previous version, use `!context.reversible` as the condition instead.
 @id("irreversible") @mode("defer") @reason("cannot_be_taken_back") @needs("approval(class=data-protection-officer)")
 forbid(principal, action == Action::"materialize", resource is Asset)
 when { context.external_effect } unless { context.approvals.contains("data-protection-officer") };

@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 PARTS_NAMED_MAX: Final = 3
 """Changed parts of the policies that a proposal names."""
 _BALLOTS: Final = {
-    True: "from then on a quorum of the members signs a change, instead of all members",
-    False: "from then on all members sign a change, instead of a quorum",
+    True: "future changes need signatures from a quorum instead of from all members",
+    False: "future changes need signatures from all members instead of from a quorum",
 }
 
 
@@ -62,12 +62,13 @@ def propose(core: CoalitionCore, form: ProposalForm) -> EpochProposal:
     if (form.until or form.reason) and draft.header.member != own:
         raise Refused(
             "proposal_foreign",
-            f"{draft.header.member} wrote this draft, so only its node can say until when, and why",
+            f"Only the node of {draft.header.member}, which created this draft, can set its deadline or"
+            " reason.",
             409,
         )
     ends = core.clock.now() + SIGNING_S_MAX
     if form.until and not core.clock.now() < form.until <= ends:
-        raise Refused("form_invalid", "until: a time in the next 30 days", 422)
+        raise Refused("form_invalid", "until: must be a time within the next 30 days", 422)
     try:
         core.choosing.take(draft, [r for r in others if r.header.member not in members], offer=True)
     except (VerificationError, DecodeError) as exc:
@@ -175,7 +176,7 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
     changes += [("leaves", name, f"{name} leaves") for name in sorted(old.keys() - new.keys())]
     kept = sorted(old.keys() & new.keys())
     changes += [
-        ("keys", name, f"{name} has other keys or namespaces") for name in kept if old[name] != new[name]
+        ("keys", name, f"the keys or namespaces of {name} change") for name in kept if old[name] != new[name]
     ]
     differ = _policy_changes(core, before, after)
     policies_change = _have_changed(core, "policy", before.policies, after.policies)
@@ -183,11 +184,15 @@ def _changes(core: CoalitionCore, before: Epoch, after: Epoch) -> list[ProposedC
     has_ballots = bool(after.ballot_keys)
     parts = (
         ("policies", policies_change, f"the policies change: {differ}" if differ else "the policies change"),
-        ("taxonomy", taxonomy_changes, "the classes of authority change"),
-        ("engines", before.engines != after.engines, "votes are cast under newer rules of judging"),
+        ("taxonomy", taxonomy_changes, "the authority classes change"),
+        ("engines", before.engines != after.engines, "members switch to newer evaluation rules"),
         ("ballots", bool(before.ballot_keys) != has_ballots, _BALLOTS[has_ballots]),
-        ("quorum", before.quorum != after.quorum, "another number of votes decides"),
-        ("publishers", before.publishers != after.publishers, "other members publish reference values"),
+        ("quorum", before.quorum != after.quorum, "the number of votes required for a decision changes"),
+        (
+            "publishers",
+            before.publishers != after.publishers,
+            "the set of members that can publish reference values changes",
+        ),
     )
     changes += [(what, "", message) for what, has_changed, message in parts if has_changed]
     return [{"what": what, "member": member, "message": message} for what, member, message in changes]
@@ -197,7 +202,12 @@ def _open_draft(core: CoalitionCore, draft: bytes) -> Draft:
     for candidate in core.choosing.drafts:
         if candidate.record.id == draft:
             return candidate
-    raise Refused("not_found", f"no proposal {draft.hex()[:16]} is open", 404, "comity coalition proposals")
+    raise Refused(
+        "not_found",
+        f"There is no open proposal with ID {draft.hex()[:16]}.",
+        404,
+        "comity coalition proposals",
+    )
 
 
 def _require_reason(reason: str) -> None:
@@ -216,4 +226,4 @@ def _decoded(text: str) -> SignedRecord:
     try:
         return decode_record(base64.b64decode(text, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("form_invalid", f"not a record in base64: {exc}", 422) from exc
+        raise Refused("form_invalid", f"Expected a base64-encoded record: {exc}", 422) from exc

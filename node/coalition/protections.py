@@ -25,7 +25,14 @@ from comity.node.messages.terms import obligation_form
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Mode, Obligation
 from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, WILDCARD, folded, key_in_policy, keys_of
-from comity.protocol.deciding.value_obligations import FIXED, REPLACEMENTS, columns_of, for_columns
+from comity.protocol.deciding.value_obligations import (
+    FIXED,
+    PERIOD,
+    REPLACEMENTS,
+    columns_of,
+    for_columns,
+    period_of,
+)
 from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
 
 DROPPED: Final = "dropped"
@@ -172,17 +179,17 @@ class Protections:
             yield (
                 f"write only {_in_words(self._list)}"
                 if self._list
-                else "block it until `keep` lists its columns"
+                else "block it until its columns are listed in `keep`"
             )
         if weaker is None:
             if self._list != ():
-                yield "search its text for addresses and numbers"
+                yield "scan its text values for contact details and account numbers"
             return
         lines = lines_of(export)
         if added := [name for name in weaker.columns if not lines.lists(name) and not other.hides(name)]:
             yield f"withhold {_in_words(added)}"
         if personal := [name for name in weaker.personal if folded(name) not in lines.personal]:
-            yield f"stop the personal data in {_in_words(personal)}"
+            yield f"block personal data in {_in_words(personal)}"
         if plain := [
             name for name in weaker.plain if folded(name) not in lines.plain and not other.hides(name)
         ]:
@@ -203,19 +210,19 @@ class Protections:
             yield self._drop_phrase(kept)
         elif other._list is None:
             yield from (
-                f"drop the columns of the class {name or 'none'}"
+                f"drop {f'columns of class {name}' if name else 'unclassified columns'}"
                 for name in sorted(self.dropped - other.dropped - {DROPPED})
             )
         unclassed = (name for name in shown if classes_in(self.entry, name) - classes_in(other.entry, name))
         if lowered := [column_as_written(name) for name in unclassed if not self.drops(name)]:
-            yield f"give a class to {first_of(lowered)}"
+            yield f"classify {first_of(lowered)}"
         listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
         others = others if other._list is None else set(other._list)
         if listed and other._list != () and not set[str]() < others <= listed:
-            yield "write only its listed columns"
+            yield "write only the columns listed in its entry"
         yield from (_describe_obligation(term) for term in self.obligations if not other.meets(term))
         yield from (
-            f"apply the rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
+            f"apply rule {rule}" for key, rule in self.conditional.items() if key not in other.conditional
         )
 
 
@@ -224,13 +231,21 @@ def _describe_obligation(term: Obligation) -> str:
     form = obligation_form(term)
     if not form.message:
         return f"apply the obligation {form.in_words()}"
-    return form.message.replace("; a withdrawal reaches this version", ", with withdrawals taking effect")
+    days = period_of(term.code, term.parameters)
+    if days is None:
+        return form.message
+    # The full message puts the period in a separate clause, which would not read correctly after "no longer".
+    parameters = {name: value for name, value in term.parameters.items() if name != PERIOD}
+    action = obligation_form(Obligation(term.code, parameters)).message
+    return f"{action}, with withdrawals taking effect within {days} day{'' if days == 1 else 's'}"
 
 
 def _describe_plain_checks(columns: Sequence[str]) -> Iterator[str]:
     """Describe the checks that `plain` turns off. The values of a flag are searched regardless."""
     if flags := [name for name in columns if is_flag_name(column_as_written(name))]:
-        yield f"classify {_in_words(flags)} as personal by name or source (values are searched either way)"
+        yield (
+            f"classify {_in_words(flags)} as personal based on name or source (values are scanned either way)"
+        )
     if others := [name for name in columns if name not in flags]:
         yield f"check whether {_in_words(others)} {'is' if len(others) == 1 else 'are'} personal"
 
@@ -341,10 +356,12 @@ class Comparison:
         if entry is None or entry.columns:
             return []
         if entry.export is not None and entry.export.columns and PERSONAL in inherited:
-            return [f"check more input columns as {PERSONAL}"]
+            return [f"treat more input columns as {PERSONAL}"]
         effects = Protections.of(self.after.rules, entry, asset, inherited)
         withheld = {*effects.dropped, *(term.parameters.get("class") for term in effects.obligations)}
-        return [f"withhold more input columns as {name}" for name in sorted(inherited & withheld)]
+        return [
+            f"withhold more input columns that have class {name}" for name in sorted(inherited & withheld)
+        ]
 
     def _only_in(self, policy: Policy, other: Policy, asset: str, renamed: str = "") -> list[str]:
         renamed = renamed or asset
@@ -357,9 +374,9 @@ class Comparison:
             weaker = Protections.of(other.rules, counterpart, renamed, self.classes) if counterpart else bare
             phrases += Protections.of(policy.rules, entry, asset, self.classes).lost_in(weaker)
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
-            phrases.append("seal it")
+            phrases.append("seal (encrypt) it")
         if policy.releases and not (other.releases and _gives_no_more(other, counterpart, policy, entry)):
-            phrases.append("limit its copies for partners")
+            phrases.append("restrict which partners can receive copies of it")
         return list(dict.fromkeys(phrases))
 
 

@@ -50,6 +50,8 @@ from comity.protocol.writing.identifiers import AssetId, Code, has_form, member_
 from comity.protocol.writing.spelling import AssetName, asset_spelled, column_in_term, column_spelled
 from comity.protocol.writing.toml_document import Key, TomlDocument
 
+# Don't reword BASE_RULES, PERSONAL_RULE (including their Cedar comments), STANDARD_SENTENCES, or _VERBS. They are
+# compiled into signed policies and compared exactly. See tests/node/coalition/test_signed_wording.py.
 BASE_RULES: Final = """\
 // Rules of the policy in policy.toml. If no permit applies, everything is refused.
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
@@ -77,11 +79,15 @@ _VERBS: Final = {
 _TERMS_OF_RULE: Final = 8
 _OF_COMPILER: Final = ("never_satisfied", "comparison_constant", "name_unpublished", "columns_optional")
 """Warnings that would be about the generated conditions. The entry has its own warnings."""
-_HINTS: Final = {"persons_not_counted": 'add distinct = "COLUMN" to this line'}
+_HINTS: Final = {"persons_not_counted": 'add distinct = "COLUMN" to this setting'}
 _TOO_LARGE: Final = {
-    "rule_too_long": "too many earlier entries of its data class overlap this entry: give it another data class",
+    "rule_too_long": (
+        "too many earlier entries with the same data class overlap this entry. Use a different data class"
+        " for it."
+    ),
     **dict.fromkeys(
-        ("rules_many", "text_too_long"), "the policy has too many rules: use patterns, or a second policy"
+        ("rules_many", "text_too_long"),
+        "the policy has too many rules. Combine entries with patterns, or split them across two policies.",
     ),
 }
 
@@ -251,7 +257,7 @@ class _Compiler:
                 is_on_values = line.verb in ("drop", *REPLACING)
                 if is_on_values and (other := verbs.setdefault(column_key(name), line.verb)) != line.verb:
                     raise self._document.error(
-                        line.key, f"{name!r:.80} stands in `{other}`, too: keep one of them"
+                        line.key, f"{name!r:.80} is also listed in `{other}`. Remove it from one of the two."
                     )
 
     def _give_class(self, name: str, column_class: str) -> None:
@@ -285,7 +291,10 @@ class _Compiler:
                 self._require_unused(line, classes, of_lines=True)
                 self._give_class(name, PLAIN)
             elif classes & self._dropped and not has_list(self._entry):
-                text = f"{name} has the classes {', '.join(sorted(classes))}, and would lose all of them: give it one"
+                text = (
+                    f"column {name} has several classes ({', '.join(sorted(classes))}), and this setting"
+                    " would remove all of them. Assign only one class to the column."
+                )
                 raise self._document.error(line.key, text)
 
     def _require_unused(self, line: Line, classes: set[str], *, of_lines: bool) -> None:
@@ -295,16 +304,25 @@ class _Compiler:
             name for other in self._lines if of_lines and other.verb in CONDITIONS for name in other.classes
         )
         if needed := classes.intersection(filters):
-            text = f"this line takes the class {min(needed)} from a column, and a row filter needs that class"
-            raise self._document.error(line.key, f"{text}: name the columns in the filter")
+            text = (
+                f"this setting removes class {min(needed)} from a column, but a row filter uses that class"
+                " to find its columns"
+            )
+            raise self._document.error(line.key, f"{text}. List the columns by name in the filter instead.")
         # A mask leaves no value to protect.
         if line.verb == "mask":
             return
         for name in sorted(classes):
             if rule := min(self._rules_with_condition(name), default=""):
-                text = f"this line takes the class {name} from a column, so the rule {rule} would no longer apply to it"
-                cure = 'if you mean that, name the column here and in column_classes = { plain = ["COLUMN"] }'
-                raise self._document.error(line.key, f"{text}: {cure}")
+                text = (
+                    f"this setting removes class {name} from a column, so rule {rule} would no longer apply"
+                    " to that column"
+                )
+                cure = (
+                    "If this is intended, list the column by name both here and in column_classes = { plain"
+                    ' = ["COLUMN"] }'
+                )
+                raise self._document.error(line.key, f"{text}. {cure}")
 
     def _rules_with_condition(self, column_class: str) -> set[str]:
         """The written rules that withhold a class from only some uses of the entry's assets, such as an agent's."""
@@ -361,22 +379,26 @@ class _Compiler:
         if "list" in manner:
             manner["list"] = asset_spelled(manner["list"])
             if not has_form(f"a.invalid/{manner['list']}", AssetId):
-                raise self._document.error(line.key, f"{fields['list']!r:.80} is not the name of an asset")
+                raise self._document.error(line.key, f"{fields['list']!r:.80} is not a valid asset name")
         elif len(manner) != 1:
-            raise self._document.error(line.key, "give a column either `first` or `step`")
+            raise self._document.error(line.key, "specify exactly one of `first` or `step` for each column")
         return manner
 
 
 def _problem_with(name: str, verb: str) -> str:
     if name.startswith(BY_CLASS):
         if verb.startswith("min_"):
-            return "is a class, and this line needs columns"
+            return "is a class, but this setting accepts only column names"
         is_class = has_form(name.removeprefix(BY_CLASS), Code)
-        return "" if is_class else "is not a class: write it as in class:personal"
+        return "" if is_class else "is not a valid class reference. Use the form class:personal."
     if verb != "drop":
-        return "is a wildcard: name each column, or a class" if name.startswith(WILDCARD) else ""
+        return (
+            "is a wildcard, which this setting doesn't support. List each column by name, or use a class."
+            if name.startswith(WILDCARD)
+            else ""
+        )
     if name.endswith(WILDCARD) or (name.startswith(WILDCARD) and not 0 < len(words_in(name)) <= WORDS_MAX):
-        return f"is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
+        return f"is not a valid wildcard. Use `*` followed by 1 to {WORDS_MAX} words, such as *email."
     return ""
 
 

@@ -48,8 +48,9 @@ def files_in_force(path: Path, held: CoalitionFile) -> dict[Path, str]:
             if has_effect_of(read_policy(path, texts), policy):
                 return texts
     raise ConfigError(
-        f"{path} is missing or out of date, and Comity cannot write the rules of {held.name} again. Get the files from"
-        " the member that has proposed these rules, or name a file with --policy"
+        f"{path} is missing or out of date, and Comity can't regenerate it from the active policy of"
+        f" {held.name}. Get the policy files from the member that proposed them, or specify a file with"
+        " --policy."
     )
 
 

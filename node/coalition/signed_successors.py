@@ -87,20 +87,22 @@ def keep_to_successor(
             wanted = kept
         elif not (drafted_now and kept.here):
             cure = (
-                f"Agree with {wanted.drafter} which draft stands. If it is this one, remove the entry of yours from"
-                f" {path}, and sign. Only one of you may do this"
+                f"Agree with {wanted.drafter} on which draft to use. If you choose this one, remove"
+                f" your own draft's entry from {path} and sign again. Only one of you may do this."
                 if kept.here
-                else f"Finish the first one. Only if every copy of it is destroyed, remove its entry from {path}"
+                else f"Finish signing the first draft. Remove its entry from {path} only if every copy of"
+                " that draft has been destroyed."
             )
             if not kept.sent:
                 cure += (
-                    ". If your signature has never left this machine, withdraw it: comity coalition sign"
-                    f" {kept.draft[:16]} --undo --home {home.word}"
+                    " If your signature has never left this machine, you can withdraw it with: comity"
+                    f" coalition sign {kept.draft[:16]} --undo --home {home.word}"
                 )
             raise ConfigError(
-                f"{member} has signed another epoch {draft.header.number} here: {kept.draft[:16]} by {kept.drafter}."
-                f" This one is {wanted.draft[:16]}. Nobody signs two successors of one configuration version, because"
-                f" the coalition would split in two if all signed both. {cure}"
+                f"Can't sign draft {wanted.draft[:16]}, because {member} has already signed a different"
+                f" draft of epoch {draft.header.number} from this node directory ({kept.draft[:16]}, by"
+                f" {kept.drafter}). A member may sign only one draft of each epoch, because the coalition"
+                f" would split in two if all members signed both. {cure}"
             )
         if file is not None:
             wanted = replace(wanted, files=tuple(dict.fromkeys((*wanted.files, str(file.absolute())))))
@@ -118,8 +120,11 @@ def note_drafted(home: Home, member: str, file: CoalitionFile, out: Path) -> lis
     """
     if not keep_to_successor(home, member, file.draft, drafted_now=True, file=out):
         return []
-    message = f"another draft of epoch {len(file.epochs)} was made here before, and no member signs both"
-    hint = "if another member has signed the earlier draft, finish that one"
+    message = (
+        f"a different draft of epoch {len(file.epochs)} was created earlier from this node directory, and"
+        " each member can sign only one of them"
+    )
+    hint = "if another member has already signed the earlier draft, finish signing that draft instead"
     return [warning(str(out), "draft_replaced", message, hint)]
 
 
@@ -152,17 +157,18 @@ def unsent_signature(home: Home, member: str, named: Path | str) -> tuple[str, l
     ]
     if len(noted) != 1:
         raise ConfigError(
-            f"{named}: {member} is not bound to this draft here, so there is nothing to withdraw"
+            f"{named}: this node directory has no recorded signature by {member} that uniquely matches this"
+            " draft, so there is nothing to withdraw."
         )
     (kept,) = noted
     places = home.coalitions()
     joined = {epoch.id.hex() for place in places for epoch in read_coalition(place.coalition).epochs}
     proposed = {_newest_in(path) for place in places for path in place.proposals.glob("*.toml")}
-    refusal = f"the signature under the draft {kept.draft[:16]} cannot be withdrawn"
+    refusal = f"Can't withdraw your signature from draft {kept.draft[:16]}"
     if kept.draft in joined:
-        raise ConfigError(f"{refusal}: this node has joined that configuration version")
+        raise ConfigError(f"{refusal}, because this node has already joined that epoch.")
     if kept.sent or kept.draft in proposed:
-        raise ConfigError(f"{refusal}: other members may have it")
+        raise ConfigError(f"{refusal}, because other members may already have received the signature.")
     files = [*map(Path, kept.files), *([named.absolute()] if isinstance(named, Path) else [])]
     return kept.draft, [path for path in dict.fromkeys(files) if _newest_in(path) == kept.draft]
 
@@ -177,7 +183,10 @@ def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
     with _locked(path):
         signed = _read(path)
         if any(note.sent for note in signed.values() if note.draft == draft):
-            raise ConfigError(f"the signature under the draft {draft[:16]} has just been given to the node")
+            raise ConfigError(
+                f"Can't withdraw your signature from draft {draft[:16]}, because the signature was just"
+                " submitted to the node."
+            )
         for file in files:
             file.unlink(missing_ok=True)
             sync_folder(file.parent)
@@ -198,7 +207,7 @@ def _read(path: Path) -> dict[str, Signed]:
     try:
         return msgspec.json.decode(read_file(path, SIGNED_BYTES_MAX)[0], type=dict[str, Signed])
     except msgspec.MsgspecError as exc:
-        raise ConfigError(f"{path}: this is not a list of signed configuration versions: {exc}") from exc
+        raise ConfigError(f"{path} is not a valid list of signed epochs: {exc}") from exc
 
 
 def _write(path: Path, signed: dict[str, Signed]) -> None:
@@ -214,9 +223,9 @@ def _require_no_rival_proposal(home: Home, member: str, before: bytes) -> None:
         if draft is not None and draft.header.member != member and epoch_of(draft).previous == before:
             drafter = draft.header.member
             raise ConfigError(
-                f"{drafter} has proposed epoch {draft.header.number} already. Without ballots, a member signs one"
-                f" draft of each configuration version, so {drafter} could not sign yours. Ask {drafter} to draft your"
-                " change: it may draft again"
+                f"{drafter} has already proposed epoch {draft.header.number}. Without ballots, each member"
+                f" can sign only one draft of an epoch, so {drafter} would be unable to sign yours. Ask"
+                f" {drafter} to replace its draft with one that includes your change."
             )
 
 

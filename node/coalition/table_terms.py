@@ -49,7 +49,8 @@ def read_tables(document: TomlDocument, entries: Sequence[TableEntry]) -> tuple[
     for place, name in enumerate(names):
         if names.index(name) != place:
             raise document.error(
-                ("tables", place, "name"), f"{name} stands twice: rename or remove one table"
+                ("tables", place, "name"),
+                f"table {name} is defined more than once. Rename or remove one of the definitions.",
             )
     return tuple(_terms(document, ("tables", place), entry) for place, entry in enumerate(entries))
 
@@ -59,9 +60,14 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
     for role, name in (*product(["keys"], entry.keys), *product(["measures"], entry.measures)):
         try:
             if name.casefold() == (entry.person or "").casefold():
-                raise ValueError("the person's column is neither a key nor a measure: remove it here")
+                raise ValueError(
+                    "the `person` column can't also be a key or a measure. Remove it from this list."
+                )
             if spelled.setdefault(name.casefold(), name) != name:
-                raise ValueError(f"letter case does not tell columns apart: write {spelled[name.casefold()]}")
+                raise ValueError(
+                    f"column names are case-insensitive. Use the spelling {spelled[name.casefold()]}"
+                    " throughout."
+                )
             if role == "keys":
                 columns[name] = _key_column(name, entry.keys[name])
             else:
@@ -70,7 +76,9 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
             raise document.error((*key, role, name), str(exc)) from exc
     if not 0 < len(columns) <= COLUMNS_MAX:
         raise document.error(
-            key, f'a table has 1 to {COLUMNS_MAX} keys and measures, as in keys = {{ ward = "text" }}'
+            key,
+            f"a table must have 1 to {COLUMNS_MAX} keys and measures in total, for example: keys = {{ ward ="
+            ' "text" }',
         )
     return Terms(
         name=entry.name,
@@ -86,10 +94,11 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
 
 def _typed(name: str, entry: KeyEntry | MeasureEntry) -> Column:
     if entry.type not in _TYPES:
-        raise ValueError(f"no type {entry.type!r:.40}; {nearest(entry.type.lower(), _TYPES)}")
+        raise ValueError(f"unknown type {entry.type!r:.40}; {nearest(entry.type.lower(), _TYPES)}")
     if (entry.type == "decimal") == (entry.places is None):
         raise ValueError(
-            'a decimal needs places, and no other type has them: write { type = "decimal", places = 2 }'
+            "`places` is required for decimals and not allowed for other types, for example: { type ="
+            ' "decimal", places = 2 }'
         )
     return Column(name, cast("ColumnType", entry.type), places=entry.places or 0)
 
@@ -124,7 +133,8 @@ def _value_as_text(column: Column, value: object) -> str:
             case _:
                 pass
     raise ValueError(
-        f"{value!r:.80} is not a value of the type {column.type}: list values of one type, and no empty one"
+        f"{value!r:.80} is not a valid {column.type} value. All listed values must be non-empty and of the"
+        " same type."
     )
 
 
@@ -132,9 +142,14 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
     entry = MeasureEntry(written) if isinstance(written, str) else written
     column = _typed(name, entry)
     if column.sql_type != (key or column).sql_type:
-        raise ValueError("this column has another type as a key: give it one type")
+        raise ValueError(
+            "this column is also listed as a key, with a different type. Use the same type in both places."
+        )
     if key and entry.edges:
-        raise ValueError("questions can compare a key with any value: remove the edges, or the key")
+        raise ValueError(
+            "`edges` has no effect on a key, because queries can compare a key with any value. Remove"
+            " `edges`, or remove the column from `keys`."
+        )
     return Column(
         name,
         column.type,
@@ -149,20 +164,24 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
 
 def _cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
     if len(edges) > CUTOFFS_MAX:
-        raise ValueError(f"a measure has at most {CUTOFFS_MAX} edges: remove some, or make it a key")
+        raise ValueError(
+            f"a measure can have at most {CUTOFFS_MAX} edges. Remove some edges, or make the column a key."
+        )
     try:
         return _edges(edges)
     except ValueError as exc:
-        raise ValueError("edges ascend, and have at most 18 digits: write them as in [25, 30]") from exc
+        raise ValueError(
+            "edges must be in ascending order and have at most 18 digits each, for example: [25, 30]"
+        ) from exc
 
 
 def _bin_range(bins: dict[str, int | float]) -> list[int | float]:
     names = ("from", "to", "step")
     if unknown := bins.keys() - names:
-        raise ValueError(f"bins have no key {min(unknown)!r:.40}; {nearest(min(unknown), names)}")
+        raise ValueError(f"unknown key {min(unknown)!r:.40} in `bins`; {nearest(min(unknown), names)}")
     if lacking := names - bins.keys():
         raise ValueError(
-            f"the bins lack `{min(lacking)}`: write them as in {{ from = 0, to = 100, step = 5 }}"
+            f"`bins` is missing `{min(lacking)}`. Specify a range such as {{ from = 0, to = 100, step = 5 }}."
         )
     return [bins[name] for name in names]
 
@@ -172,17 +191,21 @@ def _edges(bins: Sequence[int | float] | dict[str, int | float]) -> tuple[str, .
     edges = [Decimal(str(number)) for number in numbers]
     if not all(_EDGE.fullmatch(f"{edge:f}") for edge in edges):
         raise ValueError(
-            "write the edges of bins with at most 18 digits. The first and the last bin have no end"
+            "bin edges must be finite numbers with at most 18 digits. The first and last bins are already"
+            " open-ended."
         )
     if isinstance(bins, dict):
         start, end, step = edges
         if min(step, end - start) <= 0:
-            raise ValueError("bins ascend: write them as in { from = 0, to = 100, step = 5 }")
+            raise ValueError(
+                "`to` must be greater than `from`, and `step` must be positive, for example: { from = 0, to"
+                " = 100, step = 5 }"
+            )
         edges = [*(edge for count in range(EDGES_MAX) if (edge := start + count * step) < end), end]
     if len(edges) > EDGES_MAX:
-        raise ValueError(f"bins have at most {EDGES_MAX} edges: choose wider bins")
+        raise ValueError(f"`bins` can have at most {EDGES_MAX} edges. Use wider bins.")
     if edges != sorted(set(edges)):
-        raise ValueError("bins ascend: write each edge once, as in [0, 10, 100]")
+        raise ValueError("bin edges must be unique and in ascending order, for example: [0, 10, 100]")
     return tuple(f"{edge.normalize():f}" for edge in edges)
 
 
@@ -194,18 +217,19 @@ def table_doubts(
     for place, terms in enumerate(policy.tables):
         key, approval = ("tables", place), terms.approval
         for name in (name for name in terms.askers if members and name not in members):
-            yield Doubt((*key, "askers"), "unknown_member", f"no member is {name}", nearest(name, members))
+            yield Doubt((*key, "askers"), "unknown_member", f"{name} is not a member", nearest(name, members))
         if approval and classes and approval not in classes:
-            message = f"no class of authority is {approval}"
+            message = f"unknown authority class {approval}"
             yield Doubt((*key, "approval"), "name_unpublished", message, nearest(approval, classes))
         answers = f"*/{ANSWERS}/{terms.name}/*"
         entry = next((entry for entry in policy.assets if pattern_within(answers, entry.pattern)), None)
         if entry is None:
             continue
         if not all(any(class_within(entry.data_class, name) for name in names) for names in released):
-            hint = f'add [[releases]] with data_class = "{entry.data_class}" and recipients = ["*"]'
+            hint = f'add a [[releases]] entry with data_class = "{entry.data_class}" and recipients = ["*"]'
             message = (
-                f"the releases of a policy do not cover the answers about {terms.name}, so none can leave"
+                f"a policy has [[releases]] entries that don't cover query responses for table {terms.name},"
+                " so sites can't send any responses"
             )
             yield Doubt((*key, "name"), "answers_unreleased", message, hint)
 
@@ -213,30 +237,34 @@ def table_doubts(
 def terms_in_words(terms: Terms) -> list[str]:
     """All of the terms, in a line for each subject, so that a change shows as changed lines."""
     lines = [
-        f"The column {named(terms.person)} identifies a person."
+        f"Column {named(terms.person)} identifies an individual."
         if terms.person
-        else "Each row counts as a person.",
-        f"A figure leaves a site only if at least {terms.least_group} persons are behind it.",
-        "An answer may show that a group is empty."
+        else "Each row is counted as one individual.",
+        f"A site shares an aggregate only if it covers at least {terms.least_group} individuals.",
+        "A site's response may reveal that a group is empty."
         if terms.zeros
-        else "An answer lists neither small nor empty groups.",
+        else "A site's response omits both small and empty groups.",
         (
-            f"{', '.join(terms.askers) or 'All members'} may ask. The daily limit of questions is"
-            f" {terms.questions_per_day} for each member."
+            f"{', '.join(terms.askers) or 'All members'} may submit queries, up to {terms.questions_per_day}"
+            " per member per day."
         ),
-        f"A person of the class {terms.approval} approves each answer at its site."
+        f"Each response must be approved at its site by someone with authority class {terms.approval}."
         if terms.approval
-        else "Answers need no approval, unless a site asks for it.",
+        else "Responses don't need approval unless a site requires it.",
     ]
     for column in terms.columns:
         roles = ["group and filter by"] if column.key else []
         roles += ["sum"] if column.measure else []
-        parts = [column.type + (f" with {column.places} places" if column.type == "decimal" else "")]
+        parts = [column.type + (f" with {column.places} decimal places" if column.type == "decimal" else "")]
         parts += [f"values {', '.join(map(named, column.values))}"] if column.values else []
         parts += [f"bins {_bins_in_words(column.edges)}"] if column.edges else []
-        parts += [f"groups and filters at the edges {', '.join(column.cutoffs)}"] if column.cutoffs else []
+        parts += (
+            [f"grouping and filtering allowed at the thresholds {', '.join(column.cutoffs)}"]
+            if column.cutoffs
+            else []
+        )
         lines.append(
-            f"Questions may {', and '.join(roles) or 'count'} {named(column.name)}: {'; '.join(parts)}."
+            f"Queries may {', and '.join(roles) or 'count'} {named(column.name)} ({'; '.join(parts)})."
         )
     return lines
 
@@ -244,5 +272,5 @@ def terms_in_words(terms: Terms) -> list[str]:
 def _bins_in_words(edges: Sequence[str]) -> str:
     widths = {Decimal(upper) - Decimal(lower) for lower, upper in pairwise(edges)}
     if len(widths) == 1:
-        return f"of {widths.pop():f} from {edges[0]} to {edges[-1]}"
-    return f"at {', '.join(edges)}"
+        return f"of width {widths.pop():f} from {edges[0]} to {edges[-1]}"
+    return f"with edges at {', '.join(edges)}"

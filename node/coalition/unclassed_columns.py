@@ -10,7 +10,7 @@ from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
 from comity.node.client.problems import first_of
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.personal_names import describe_values, personal_columns
 from comity.node.coalition.policy_dbt_comparison import Entries
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable
@@ -55,15 +55,22 @@ def unclassed_columns(
         for name in columns
         if _key(name) in classed or name in looks
     }
-    reasons |= {name: f"its values look like {kind}" for name, kind in contacts.items()}
+    reasons |= {name: f"its values look like {describe_values(kind)}" for name, kind in contacts.items()}
     if reasons:
         listed = first_of([f"{name} ({why})" for name, why in reasons.items()])
-        yield {"asset": asset, "columns": list(reasons), "message": f"no class reaches {listed}"}
+        yield {
+            "asset": asset,
+            "columns": list(reasons),
+            "message": f"these columns are unclassified: {listed}",
+        }
 
 
 def classes_end(asset: str, source: str) -> LeftOpen:
     """Say that an asset without an entry does not pass the classes of its columns on."""
-    message = f"no pattern matches it, so the classes that it has from {source} can end here"
+    message = (
+        f"no policy pattern matches this asset, so column classes inherited from {source} may not propagate"
+        " downstream"
+    )
     return {"asset": asset, "columns": [], "message": message}
 
 
@@ -78,10 +85,13 @@ def in_policy(policy: Policy) -> Iterator[LeftOpen]:
             yield {
                 "asset": rule.pattern,
                 "columns": columns,
-                "message": f"its entry lowers {text} to {PLAIN}",
+                "message": f"the policy entry reclassifies {text} as {PLAIN}",
             }
     if classed and all(AssetName.of_id(rule.pattern).path != "**" for rule in policy.assets):
-        text = "no entry has this pattern, so the classes of columns end at the first asset that no pattern matches"
+        text = (
+            "the policy has no catch-all entry with this pattern, so column classes stop propagating at the"
+            " first asset that no pattern matches"
+        )
         yield {"asset": "*/**", "columns": [], "message": text}
 
 
@@ -96,7 +106,7 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         order = list(TopologicalSorter({table.id: table.parents for table in tables}).static_order())
     except CycleError as exc:
         raise ConfigError(
-            f"models of the dbt project are made from each other: {first_of(exc.args[1])}"
+            f"The dbt project has a dependency cycle between these models: {first_of(exc.args[1])}"
         ) from exc
     classed: dict[str, set[bytes]] = {}
     elsewhere = names_classed(policy.entries())
@@ -121,8 +131,11 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         if listed:
             continue
         if parent and not traced.complete:
-            then = "may have it refused" if traced.is_checked else "may lose their class"
-            unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
+            then = "may cause the step to be refused" if traced.is_checked else "may lose their class"
+            unread = (
+                f"Comity can't fully analyze this model's code, so any columns from {parent} that the model"
+                f" renames {then}"
+            )
             yield {"asset": asset, "columns": [], "message": unread}
         decided = keys | {key_in_policy(column.name) for column in named}
         names = [

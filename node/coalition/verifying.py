@@ -52,15 +52,15 @@ def verified(file: CoalitionFile) -> tuple[Holdings, CoalitionStanding]:
         _verify_draft(file)
         _verify_newcomers(file)
     except (VerificationError, DecodeError) as exc:
-        raise ConfigError(f"the coalition file does not verify: {exc}") from exc
+        raise ConfigError(f"The coalition file failed verification: {exc}") from exc
     missing: tuple[str, ...] = ()
     if file.epochs:
         newcomers = newcomers_of(file)
         known = [r for r in file.records if r.header.kind != "epoch" and r.header.member not in newcomers]
         admission = holdings.admit(known)
         if admission.rejected:
-            raise ConfigError(f"the coalition file does not verify: {admission.rejected[0][1]}")
-        missing = tuple(f"the epoch's body {digest.hex()[:16]}" for digest in holdings.missing_bodies())
+            raise ConfigError(f"The coalition file failed verification: {admission.rejected[0][1]}")
+        missing = tuple(f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.missing_bodies())
     names = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
     standing = CoalitionStanding(
         epoch=holdings.epoch if file.epochs else None,
@@ -120,8 +120,8 @@ def require_author(file: CoalitionFile) -> None:
     keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
     if header.key not in keys or header.key not in {signature.key for signature in file.draft.signatures}:
         raise ConfigError(
-            f"epoch {header.number} names {header.member} as its author, but {header.member} has not signed it, so "
-            "somebody else has made it. Do not sign it, and ask the sender where it comes from"
+            f"Epoch {header.number} lists {header.member} as its author, but {header.member} has not signed"
+            " it, so someone else must have created it. Don't sign it. Ask the sender where it came from."
         )
 
 
@@ -134,55 +134,71 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
     holdings, standing = verified(file)
     if standing.epoch is None:
         raise ConfigError(
-            f"not all members have signed the genesis: {', '.join(standing.unsigned)} has to sign; `comity coalition "
-            "sign FILE` adds a signature"
+            f"The first epoch is still missing signatures from {', '.join(standing.unsigned)}. Each of these"
+            " members must run `comity coalition sign FILE`."
         )
     epoch = standing.epoch
     require_begun(epoch.body, epoch.number, now)
     member = epoch.members.get(card.member)
     if member is None:
         raise ConfigError(
-            f"{card.member} is not a member of epoch {epoch.number}{_admission_hint(file, card.member)}"
+            f"{card.member} is not a member in epoch {epoch.number}. {_admission_hint(file, card.member)}"
         )
     if card.organization_key not in member.keys:
-        raise ConfigError(f"epoch {epoch.number} gives {card.member} another organization key than this node")
+        raise ConfigError(
+            f"This node's organization key doesn't match any key that epoch {epoch.number} lists for"
+            f" {card.member}."
+        )
     if standing.missing:
-        raise ConfigError(f"the file lacks {', '.join(standing.missing)}: get a newer file from a member")
+        raise ConfigError(
+            f"The coalition file is missing {', '.join(standing.missing)}. Get a newer file from a member."
+        )
     certificate = certificate_for(file.records, card.node, card.node_key)
     if certificate is None:
         raise ConfigError(
-            f"{card.node} has no certificate for this node's key; `comity coalition sign FILE` adds one"
+            f"The coalition file has no certificate for the current key of {card.node}. To add one, run:",
+            command="comity coalition sign FILE",
         )
     body = decode_body(certificate, NodeCertificate)
     if body.transport_key != card.transport_key:
         raise ConfigError(
-            f"{card.node} is certified with another transport key: `comity coalition sign FILE`"
+            f"The certificate for {card.node} was issued for a different transport key. To add a new"
+            " certificate, run:",
+            command="comity coalition sign FILE",
         )
     if not body.not_before <= now < body.not_after:
         raise ConfigError(
-            f"by this machine's clock the certificate of {card.node} is not valid: set the clock, or sign the file "
-            "again"
+            f"According to this machine's clock, the certificate for {card.node} has expired or is not yet"
+            " valid. Correct the clock, or sign the coalition file again."
         )
     if not any(engine in ENGINES for engine in epoch.body.engines):
         raise ConfigError(
-            "this version of Comity judges by an engine that the coalition does not accept;"
-            f" accepted: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
+            "The coalition doesn't accept the evaluation engine in this version of Comity. Accepted"
+            f" engines: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
         )
     if holdings.governance() is None:
-        raise ConfigError("the file lacks the taxonomy or the policies: get a newer file from a member")
+        raise ConfigError(
+            "The coalition file is missing its taxonomy or policies. Get a newer file from a member."
+        )
     return holdings
 
 
 def _admission_hint(file: CoalitionFile, member: str) -> str:
     """Say how an organization that is not in the newest epoch becomes a member."""
-    todo = "a member can admit it with `comity coalition admit CARD`, and then all members sign"
+    todo = (
+        "An existing member can admit it by running `comity coalition admit CARD`, after which all members"
+        " must sign."
+    )
     if file.draft is None:
-        return f"; {todo}"
-    drafted = f"; epoch {file.draft.header.number} is being signed"
+        return todo
+    drafted = f"A draft of epoch {file.draft.header.number} is awaiting signatures"
     if member not in {entry.id for entry in epoch_of(file.draft).members}:
-        return f"{drafted}, without {member}: {todo}"
+        return f"{drafted}, but doesn't include {member} either. {todo}"
     unsigned = ", ".join(draft_unsigned(file))
-    return f"{drafted}, which makes it a member. Still to sign, with `comity coalition sign FILE`: {unsigned}"
+    return (
+        f"{drafted} and will make it a member. These members still need to run `comity coalition sign FILE`:"
+        f" {unsigned}"
+    )
 
 
 def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
@@ -193,13 +209,16 @@ def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
     """
     if held.coalition != file.coalition:
         raise ConfigError(
-            "this node belongs to another coalition already: use another node directory for this one"
+            "This node already belongs to a different coalition. Use a separate node directory for this one."
         )
     if len(file.epochs) < len(held.epochs):
         raise ConfigError(
-            f"the file is older than this node: it ends at epoch {len(file.epochs) - 1}, and this node knows epoch"
-            f" {len(held.epochs) - 1}. Get a newer file from a member"
+            f"The coalition file is out of date. Its latest epoch is {len(file.epochs) - 1}, but this node"
+            f" already has epoch {len(held.epochs) - 1}. Get a newer file from a member."
         )
     for known, offered in zip(held.epochs, file.epochs, strict=False):
         if known.id != offered.id:
-            raise ConfigError(f"the file has another epoch {known.header.number} than this node")
+            raise ConfigError(
+                f"Epoch {known.header.number} in the coalition file differs from epoch {known.header.number}"
+                " on this node."
+            )
