@@ -13,17 +13,22 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-FORM: Final = "host:port, or /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT"
-LOOPBACK_FORM: Final = "127.0.0.1:PORT or [::1]:PORT: programs on other machines never reach it"
-BIND_FORM: Final = "ADDRESS:PORT, with an IP address of this machine; 0.0.0.0 stands for all of them"
+FORM: Final = "HOST:PORT or /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT"
+LOOPBACK_FORM: Final = "127.0.0.1:PORT or [::1]:PORT (not reachable from other machines)"
+BIND_FORM: Final = (
+    "ADDRESS:PORT, where ADDRESS is an IP address of this machine, or 0.0.0.0 for all interfaces"
+)
 PAGE_FORM: Final = "https://HOST or https://HOST:PORT, without a path"
-WEBHOOK_FORM: Final = "https://HOST/PATH; http only to 127.0.0.1, ::1 or localhost; no user and no # in it"
+WEBHOOK_FORM: Final = (
+    "https://HOST/PATH, with no username or # fragment (http is allowed only for 127.0.0.1, ::1, or"
+    " localhost)"
+)
 URL_BYTES_MAX: Final = 2_048
 PORT_MAX: Final = 65_535
 _HTTPS: Final = 443
 ADDRESSES_MAX: Final = 8
 """Addresses of one node. Each address that does not answer costs a timeout."""
-ADDRESSES: Final = f"a list of at most {ADDRESSES_MAX} addresses: {FORM}"
+ADDRESSES: Final = f"a list of at most {ADDRESSES_MAX} addresses in the form {FORM}"
 _PLAIN: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]{2,45})\]|([^:/\[\]]{1,253})):(0|[1-9][0-9]{0,4})")
 _MULTI: Final = re.compile(r"/(ip4|ip6|dns|dns4|dns6)/([^/]{1,253})/tcp/(0|[1-9][0-9]{0,4})")
 _HOST_LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
@@ -42,12 +47,12 @@ def listen_address(text: str) -> str:
     else:
         multi = _MULTI.fullmatch(text)
         if multi is None:
-            raise ValueError(f"{text!r} is not an address: {FORM}")
+            raise ValueError(f"{text!r} is not a valid address; expected {FORM}")
         kind, host, port = multi[1], multi[2], multi[3]
     if int(port) > PORT_MAX:
-        raise ValueError(f"{text!r}: a port is at most {PORT_MAX}")
+        raise ValueError(f"{text!r}: the port must be at most {PORT_MAX}")
     if not _is_host(kind, host):
-        known = "not an IP address or a host name" if plain is not None else f"not a host of kind {kind}"
+        known = "not a valid IP address or hostname" if plain is not None else f"not a valid {kind} host"
         raise ValueError(f"{text!r}: {host!r} is {known}")
     return f"/{kind}/{host}/tcp/{port}"
 
@@ -60,7 +65,7 @@ def dial_address(text: str) -> str:
     """
     address = listen_address(text)
     if address.endswith("/tcp/0"):
-        raise ValueError(f"{text!r}: port 0 cannot be dialled; give the port where the node listens")
+        raise ValueError(f"{text!r}: can't connect to port 0; specify the port that the node listens on")
     return address
 
 
@@ -72,7 +77,7 @@ def dial_addresses(value: object) -> tuple[str, ...]:
     """
     listed = msgspec.convert(value, tuple[str, ...])
     if len(listed) > ADDRESSES_MAX:
-        raise ValueError(f"{len(listed)} addresses")
+        raise ValueError(f"too many addresses ({len(listed)})")
     return tuple(map(dial_address, listed))
 
 
@@ -90,7 +95,7 @@ def loopback_address(text: str) -> str:
     """
     host, port = host_and_port(text)
     if port > PORT_MAX:
-        raise ValueError(f"{text!r} is not an address")
+        raise ValueError(f"{text!r} is not a valid address")
     # A host name raises ValueError, too, because it may stand for any machine.
     if not ipaddress.ip_address(host).is_loopback:
         raise ValueError(f"{text!r} is not a loopback address")
@@ -106,7 +111,7 @@ def bind_address(text: str) -> str:
     host, port = host_and_port(text)
     ipaddress.ip_address(host)
     if not 1 <= port <= PORT_MAX:
-        raise ValueError(f"{text!r}: a port is from 1 to {PORT_MAX}")
+        raise ValueError(f"{text!r}: the port must be between 1 and {PORT_MAX}")
     return text
 
 
@@ -117,7 +122,7 @@ def host_name(text: str) -> str:
         ValueError: it is neither.
     """
     if not _is_host(_kind_of(text), text):
-        raise ValueError(f"{text!r:.80} is not a host name or an IP address")
+        raise ValueError(f"{text!r:.80} is not a valid hostname or IP address")
     return str(ipaddress.ip_address(text)) if _kind_of(text) != "dns" else text.lower()
 
 
@@ -130,12 +135,15 @@ def page_origin(text: str) -> str:
     parts = urlsplit(text)
     host = parts.hostname or ""
     if parts.scheme == "http":
-        raise ValueError(f"{text!r:.80}: browsers sign nothing on a page without TLS; use https")
+        raise ValueError(
+            f"{text!r:.80}: the web UI must use https, because browsers can't sign records without TLS"
+        )
     if parts.scheme != "https" or parts.port == 0 or not _is_host(_kind_of(host), host):
-        raise ValueError(f"{text!r:.80} is not an address that begins with https://")
+        raise ValueError(f"{text!r:.80} is not a valid https:// URL")
     if parts.path not in ("", "/") or parts.username is not None or parts.query or parts.fragment:
         raise ValueError(
-            f"{text!r:.80}: the page has a host name of its own, and nothing else is in its address"
+            f"{text!r:.80}: the web UI needs its own hostname, and its URL can't include a path, username,"
+            " query, or fragment"
         )
     name = f"[{host}]" if ":" in host else host
     return f"https://{name}" + ("" if parts.port in (None, _HTTPS) else f":{parts.port}")
@@ -152,15 +160,15 @@ def webhook_url(text: str) -> str:
         or not text.isascii()
         or not text.isprintable()
     ):
-        raise ValueError("the URL is too long, or has characters that are not allowed in a URL")
+        raise ValueError("the URL is too long or contains invalid characters")
     parts = urlsplit(text)
     if parts.username is not None or parts.password is not None or parts.fragment or " " in text:
-        raise ValueError("a user, a password, a blank or a # is not allowed in this URL")
+        raise ValueError("the URL must not contain a username, password, space, or # fragment")
     host = parts.hostname or ""
     if parts.scheme not in ("http", "https") or not host or parts.port == 0:
-        raise ValueError("this is not a URL that begins with http:// or https://")
+        raise ValueError("not a valid http:// or https:// URL")
     if parts.scheme == "http" and host != "localhost" and not _is_loopback(host):
-        raise ValueError("with http others could read the messages on their way; use https")
+        raise ValueError("the URL must use https, because messages sent over http can be read in transit")
     return text
 
 
@@ -179,7 +187,7 @@ def host_and_port(text: str) -> tuple[str, int]:
     """
     plain = _PLAIN.fullmatch(text)
     if plain is None:
-        raise ValueError(f"{text!r} is not an address")
+        raise ValueError(f"{text!r} is not a valid address")
     return plain[1] or plain[2], int(plain[3])
 
 

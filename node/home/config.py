@@ -8,6 +8,7 @@ allowed values. To add a setting, add a field to `Config`.
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, replace
@@ -76,7 +77,7 @@ LogFormat: TypeAlias = Literal["auto", "json", "words"]
 def _path(value: Any) -> Path:
     text = msgspec.convert(value, str)
     if not 1 <= len(text.encode()) <= PATH_BYTES_MAX or "\0" in text:
-        raise ValueError("it is empty, or too long")
+        raise ValueError("the path is empty, too long, or contains a null character")
     return Path(text)
 
 
@@ -96,7 +97,7 @@ def _list_reader(read: Callable[[str], object], what: str) -> Callable[[Any], tu
     def read_all(value: Any) -> tuple[str, ...]:
         listed = msgspec.convert(value, tuple[str, ...])
         if len(listed) > NAMES_MAX:
-            raise ValueError(f"{len(listed)} {what}")
+            raise ValueError(f"too many {what} ({len(listed)})")
         return tuple(str(read(text)) for text in listed)
 
     return read_all
@@ -106,14 +107,15 @@ def _listen(value: Any) -> str:
     address = _or_empty(listen_address)(value)
     if address.startswith("/dns"):
         raise ValueError(
-            f"{value!r}: an IP address of this machine is needed, not a name; 0.0.0.0 stands for all of them"
+            f"{value!r}: use an IP address of this machine (or 0.0.0.0 for all interfaces) instead of a"
+            " hostname"
         )
     return address
 
 
 def _addresses(value: Any) -> tuple[str, ...]:
     if value == []:
-        raise ValueError("0 addresses")
+        raise ValueError("the list of addresses is empty")
     return dial_addresses(value)
 
 
@@ -128,12 +130,12 @@ def _proxy(text: str) -> str:
             if urlsplit(text).port:
                 return text
     # The text may hold a password, so it is not quoted.
-    raise ValueError("the address has another form; a password belongs in `proxy_password_file`")
+    raise ValueError("invalid proxy URL (put any password in `proxy_password_file`, not in the URL)")
 
 
 def _printable_text(text: str) -> str:
     if not text or not text.isprintable():
-        raise ValueError("it is empty, or has characters that cannot be printed")
+        raise ValueError("the value is empty or contains non-printable characters")
     return text
 
 
@@ -152,7 +154,7 @@ _Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url)
 class NamedWitness:
     """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
 
-    key: Annotated[str, TomlFormat("the verifier key of the witness", _verifier_key)]
+    key: Annotated[str, TomlFormat("the witness's verifier key", _verifier_key)]
     url: Annotated[str, TomlFormat(WEBHOOK_FORM, _url)]
     monitor: _Url = ""
 
@@ -164,22 +166,22 @@ class _Example:
     value: str | int | tuple[str | NamedWitness, ...]
 
 
-_PATH_FORM: Final = f"of at most {PATH_BYTES_MAX} bytes"
-_PathText: TypeAlias = Annotated[str, TomlFormat(f"the path of a file, {_PATH_FORM}", _or_empty(_path))]
-_PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path of a file in PEM, {_PATH_FORM}", _or_empty(_path))]
+_PATH_FORM: Final = f"at most {PATH_BYTES_MAX} bytes"
+_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _or_empty(_path))]
+_PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _or_empty(_path))]
 _Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
 _Words: TypeAlias = Annotated[
     tuple[str, ...],
-    TomlFormat(f"a list of at most {NAMES_MAX} texts", _list_reader(_printable_text, "texts")),
+    TomlFormat(f"a list of at most {NAMES_MAX} strings", _list_reader(_printable_text, "strings")),
 ]
 _WaitSeconds: TypeAlias = Annotated[
     int, msgspec.Meta(ge=0, le=WAIT_S_MAX), TomlFormat(f"an integer from 0 to {WAIT_S_MAX}")
 ]
 _Peer: TypeAlias = Annotated[
-    SpiffeId, TomlFormat("the SPIFFE id of a node, e.g. `spiffe://clinic-south.example/node/n1`")
+    SpiffeId, TomlFormat("a node's SPIFFE ID, such as `spiffe://clinic-south.example/node/n1`")
 ]
 _PeerAddresses: TypeAlias = Annotated[
-    tuple[str, ...], TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses: {FORM}", _addresses)
+    tuple[str, ...], TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses in the form {FORM}", _addresses)
 ]
 
 
@@ -196,288 +198,404 @@ class Config:
 
     member: Annotated[
         MemberId,
-        TomlFormat("the organization's domain in lower case, e.g. `clinic-north.example`"),
+        TomlFormat("the organization's domain in lowercase, such as `clinic-north.example`"),
         "The organization that this node belongs to.",
     ]
     node: Annotated[
         SpiffeId,
-        TomlFormat("a SPIFFE id under the organization, e.g. `spiffe://clinic-north.example/node/n1`"),
-        "The name of this node, as in its certificate.",
+        TomlFormat(
+            "a SPIFFE ID in the organization's domain, such as `spiffe://clinic-north.example/node/n1`"
+        ),
+        "The ID of this node, as it appears in the node's certificate.",
     ]
     listen: Annotated[
         str,
         TomlFormat(FORM, _listen),
-        "The address on which the node listens for other nodes. Only this machine can reach 127.0.0.1.",
-        'With "" the node opens no port for other nodes, and only dials out.',
+        (
+            "The address on which the node listens for other nodes. A node that listens on 127.0.0.1 is"
+            " reachable only from this machine."
+        ),
+        'If set to "", the node opens no port for other nodes and makes only outbound connections.',
     ] = "/ip4/127.0.0.1/tcp/4001"
     proxy: Annotated[
         str,
         TomlFormat("http://HOST:PORT or http://USER@HOST:PORT", _proxy),
-        "The HTTP proxy through which the node connects to other nodes, except to hosts in NO_PROXY.",
-        "Without it, the node connects directly, and uses HTTPS_PROXY only if that fails or takes over a second.",
+        "The HTTP proxy that the node uses to connect to other nodes, except for hosts listed in NO_PROXY.",
+        (
+            "If not set, the node connects directly, and falls back to HTTPS_PROXY only if the direct"
+            " connection fails or takes more than a second."
+        ),
         _Example("http://comity@proxy.clinic-north.example:3128"),
     ] = ""
     proxy_password_file: Annotated[
         _PathText,
-        "The file of that user's password, relative to the node directory. Backups leave it out.",
+        (
+            "The file that contains the proxy user's password, relative to the node directory. This file is"
+            " not included in backups."
+        ),
         _Example("proxy.password"),
     ] = ""
     security: Annotated[
         Security,
         TomlFormat('"noise" or "tls"'),
-        'The encryption of connections between nodes: "noise", or "tls" if all nodes use it.',
+        (
+            'The protocol that encrypts connections between nodes. Use "tls" instead of "noise" only if'
+            " all nodes use it."
+        ),
     ] = "noise"
     gossip: Annotated[
         _Flag,
-        "Announce new records by gossip. Without gossip, they reach other nodes some seconds later.",
+        (
+            "Whether to announce new records to other nodes through the gossip protocol. If false, records"
+            " take a few seconds longer to reach them."
+        ),
     ] = True
     relay_tables: Annotated[
         _Flag,
-        "Let shared tables pass through this node between members that cannot reach each other.",
-        "The node cannot read these tables, and does not store them.",
+        "Whether this node relays shared tables between members that can't reach each other directly.",
+        "The node can't read the tables that it relays and doesn't store them.",
         _Example(value=True),
     ] = False
     shares_bytes_max: Annotated[
         int,
         msgspec.Meta(ge=0, le=SHARES_BYTES_MAX),
         TomlFormat(f"an integer from 0 to {SHARES_BYTES_MAX}"),
-        "The bytes of disk that the node may use for the files of the tables that it shares.",
+        "The maximum disk space, in bytes, that the node may use to store the tables that it shares.",
         _Example(20_000_000_000),
     ] = 20_000_000_000
     store: Annotated[
         Path,
-        TomlFormat(f"the path of a file, {_PATH_FORM}", _path),
-        "The file that holds all records, relative to the node directory. One process uses it at a time.",
+        TomlFormat(f"a file path ({_PATH_FORM})", _path),
+        (
+            "The database file that stores all records, relative to the node directory. Only one process"
+            " can use it at a time."
+        ),
     ] = Path("store.sqlite3")
     log_level: Annotated[
         LogLevel,
-        TomlFormat('"debug", "info", "warning" or "error"'),
-        'The lowest level that is logged: "debug", "info", "warning" or "error".',
+        TomlFormat('"debug", "info", "warning", or "error"'),
+        'The minimum log level: "debug", "info", "warning", or "error".',
     ] = "info"
     log_format: Annotated[
         LogFormat,
-        TomlFormat('"auto", "json" or "words"'),
-        'The format of log lines: "json", "words", or "auto": words on a terminal, JSON elsewhere.',
+        TomlFormat('"auto", "json", or "words"'),
+        (
+            'The log format: "json", "words" (human-readable text), or "auto", which uses "words"'
+            ' in a terminal and "json" otherwise.'
+        ),
     ] = "auto"
     metrics_listen: Annotated[
         _Loopback,
-        "The address at which Prometheus reads the metrics without a token. Off if it is not set.",
+        (
+            "The address on which the node serves Prometheus metrics, without authentication. If not set,"
+            " this endpoint is disabled."
+        ),
         _Example("127.0.0.1:9464"),
     ] = ""
     purpose: Annotated[
         str,
         TomlFormat(
-            "a name of lower-case letters, digits and underscores, as the coalition's policy lists it", _code
+            "a purpose name from the coalition's policy (lowercase letters, digits, and underscores)", _code
         ),
-        "The purpose of steps that do not name one.",
+        "The default purpose for steps that don't specify one.",
         _Example("research"),
     ] = ""
     automation: Annotated[
         bytes | None,
-        TomlFormat(f"{DIGEST}: the id of a credential", digest_of),
-        "The credential for runs without a ticket of a person or an agent, such as schedules.",
+        TomlFormat(f"a credential ID ({DIGEST})", digest_of),
+        (
+            "The credential to use for runs that have no launch ticket from a person or an agent, such as"
+            " scheduled runs."
+        ),
         _Example("0" * 64),
     ] = None
     withheld_days: Annotated[
         int,
         msgspec.Meta(ge=1, le=WITHHELD_DAYS_MAX),
         TomlFormat(f"an integer from 1 to {WITHHELD_DAYS_MAX}"),
-        "The days for which `comity withheld` lists the values of filtered rows. Then only their number is kept.",
+        (
+            "The number of days for which `comity withheld` can show the values of rows that were filtered"
+            " out. After that, only the row count is retained."
+        ),
         _Example(30),
     ] = 30
     require_published_rules: Annotated[
         _Flag,
-        "Fail a step if its project has edited rules that would withhold more from it, until `comity policy publish`.",
-        "Otherwise the step only warns. `comity init` turns this on.",
+        (
+            "Whether a step fails when its project has unpublished policy edits that would withhold more of"
+            " the step's output. The step keeps failing until you run `comity policy publish`."
+        ),
+        "If false, the step only logs a warning. `comity init` sets this to true.",
         _Example(value=True),
     ] = False
     wait_default_s: Annotated[
         _WaitSeconds,
-        "This key has no effect: each step sets its own timeout.",
+        "This setting has no effect, because each step sets its own timeout.",
     ] = 60
     wait_max_s: Annotated[
-        _WaitSeconds, "The seconds that one call of the local API may wait for a decision."
+        _WaitSeconds, "The maximum number of seconds that a single local API call may wait for a decision."
     ] = WAIT_S_MAX
     page_listen: Annotated[
         _Loopback,
-        "The address of the web page, on this machine only. `comity page` prints a link to it. Off if it is not set.",
+        (
+            "The local address on which the node serves the web UI. Run `comity page` to get a login link."
+            " If not set, the web UI is disabled."
+        ),
         _Example("127.0.0.1:8410"),
     ] = ""
     page_address: Annotated[
         str,
         TomlFormat(PAGE_FORM, _or_empty(page_origin)),
-        "The address at which your TLS proxy serves the web page. Without it, only this machine can open the page.",
+        (
+            "The URL at which your TLS reverse proxy serves the web UI. If not set, the web UI is reachable"
+            " only from this machine."
+        ),
         _Example("https://comity.clinic-north.example"),
     ] = ""
     page_session_hours: Annotated[
         int,
         msgspec.Meta(ge=1, le=SESSION_HOURS_MAX),
         TomlFormat(f"an integer from 1 to {SESSION_HOURS_MAX}"),
-        "The hours for which a browser stays signed in. Then the person needs a new link, or logs in again.",
+        (
+            "The number of hours that a browser session lasts. After that, the user needs a new login link"
+            " or must log in again."
+        ),
         _Example(8),
     ] = 8
     login_issuer: Annotated[
         _Url,
-        "The issuer of the OpenID Connect provider at which people log in to the web page. Off if it is not set.",
+        (
+            "The issuer URL of the OpenID Connect provider that users log in to the web UI with. If not"
+            " set, OpenID Connect login is disabled."
+        ),
         _Example("https://login.clinic-north.example/realms/staff"),
     ] = ""
     login_client_id: Annotated[
         str,
-        TomlFormat("a text", _or_empty(_printable_text)),
-        "The page's client at the provider. Register the page's address with `/login` as its redirect URI.",
+        TomlFormat("a string", _or_empty(_printable_text)),
+        (
+            "The web UI's client ID at the provider. Register the web UI's URL, followed by `/login`, as"
+            " the client's redirect URI."
+        ),
         _Example("comity"),
     ] = ""
     login_secret_file: Annotated[
         _PathText,
-        "The file of the client secret, relative to the node directory. Backups leave it out.",
+        (
+            "The file that contains the client secret, relative to the node directory. This file is not"
+            " included in backups."
+        ),
         _Example("login.secret"),
     ] = ""
     login_scopes: Annotated[
         _Words,
-        "The scopes to ask for, besides `openid`. Most providers need `offline_access` for a refresh token.",
+        (
+            "The scopes to request in addition to `openid`. Most providers require `offline_access` to"
+            " issue a refresh token."
+        ),
         _Example(("profile", "offline_access")),
     ] = ("profile", "offline_access")
     login_subjects: Annotated[
-        _Words, "The people who may log in, by the claim `sub`.", _Example(("248289761001",))
+        _Words, "The users who may log in, identified by their `sub` claim.", _Example(("248289761001",))
     ] = ()
     login_groups: Annotated[
         _Words, "The groups whose members may log in.", _Example(("data-protection",))
     ] = ()
     login_groups_claim: Annotated[
         str,
-        TomlFormat("the name of a claim", _or_empty(_printable_text)),
-        "The claim that lists a person's groups, in the ID token or in the provider's user information.",
+        TomlFormat("a claim name", _or_empty(_printable_text)),
+        "The claim that lists a user's groups, in either the ID token or the provider's UserInfo response.",
         _Example("groups"),
     ] = "groups"
     login_everybody: Annotated[
         _Flag,
-        "Let in everybody whom the provider lets use this client.",
+        "Whether to allow login for every user that the provider authorizes for this client.",
         _Example(value=False),
     ] = False
     login_recheck_s: Annotated[
         int,
         msgspec.Meta(ge=2, le=3_600),
         TomlFormat("an integer from 2 to 3600"),
-        "A session ends this many seconds after the provider has last confirmed the person.",
+        "A session expires this many seconds after the provider last confirmed the user's access.",
         _Example(300),
     ] = 300
     notify_webhook: Annotated[
         _Url,
-        "The URL to which the node posts events about waiting steps, refusals and invalidated versions.",
+        (
+            "The webhook URL to which the node posts events about waiting steps, refusals, and invalidated"
+            " versions."
+        ),
         _Example("https://alerts.clinic-north.example/comity"),
     ] = ""
     notify_secret_file: Annotated[
         _PathText,
-        "The file of the secret that signs requests to the webhook, in the node directory. It has at least 32 bytes.",
+        (
+            "The file that contains the secret used to sign webhook requests, relative to the node"
+            " directory. The secret must be at least 32 bytes long."
+        ),
         _Example("webhook.secret"),
     ] = ""
     openlineage_url: Annotated[
         _Url,
-        "The URL that gets OpenLineage events about the steps of this node. Off if it is not set.",
+        (
+            "The URL to which the node sends OpenLineage events about its steps. If not set, no events are"
+            " sent."
+        ),
         _Example("https://lineage.clinic-north.example/api/v1/lineage"),
     ] = ""
     openlineage_token_file: Annotated[
         _PathText,
-        "The file of the bearer token for that URL, relative to the node directory.",
+        (
+            "The file that contains the bearer token for the OpenLineage endpoint, relative to the node"
+            " directory."
+        ),
         _Example("openlineage.token"),
     ] = ""
     workers_listen: Annotated[
         str,
         TomlFormat(BIND_FORM, _or_empty(bind_address)),
-        "The address at which workers on other hosts or of other users reach this node over TLS. Off if not set.",
+        (
+            "The address on which the node accepts TLS connections from workers that run on other hosts or"
+            " as other users. If not set, the worker port is disabled."
+        ),
         _Example("0.0.0.0:8411"),
     ] = ""
     workers_names: Annotated[
         tuple[str, ...],
         TomlFormat(
-            f"a list of at most {NAMES_MAX} host names and IP addresses", _list_reader(host_name, "names")
+            f"a list of at most {NAMES_MAX} hostnames or IP addresses", _list_reader(host_name, "names")
         ),
-        "The names by which workers reach the node. New workers get the first name.",
+        (
+            "The hostnames or IP addresses that workers use to reach the node. New workers are configured"
+            " with the first one."
+        ),
         _Example(("node.clinic-north.example",)),
     ] = ()
     workers_certificate_file: Annotated[
         _PemPath,
-        "Your own certificate, with `key_file` and `ca_file`. The node reads replaced files within an hour.",
+        (
+            "Your own TLS certificate for the worker port. Requires `key_file` and `ca_file`. If you"
+            " replace these files, the node reloads them within an hour."
+        ),
         _Example("/etc/comity/certificate.pem"),
     ] = ""
     workers_key_file: Annotated[
-        _PemPath, "The private key of that certificate.", _Example("/etc/comity/key.pem")
+        _PemPath, "The private key for `certificate_file`.", _Example("/etc/comity/key.pem")
     ] = ""
     workers_ca_file: Annotated[
         _PemPath,
-        "The certificate of the authority that signed your certificate. Workers trust it.",
+        (
+            "The certificate of the CA that signed `certificate_file`. Workers are configured to trust this"
+            " CA."
+        ),
         _Example("/etc/comity/ca.pem"),
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _list_reader(_path, "paths")),
-        "The data that agents may ask for, relative to the node directory. The node only reads it.",
-        "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
-        "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
-        "A Python file has Dagster definitions.",
+        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        (
+            "Paths to the data that agents may query, relative to the node directory. The node never writes"
+            " to these paths."
+        ),
+        (
+            "Each path is one of the following: a directory that contains copies from partners or files"
+            " written by `GovernedFilesIOManager`, `comity.step`, or `comity exec`;"
+        ),
+        (
+            "a DuckDB file that contains tables written by `GovernedDuckDBIOManager` or unpartitioned"
+            " tables named after their assets;"
+        ),
+        "or a Python file that contains Dagster definitions.",
         _Example(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
     agents_results: Annotated[
         str,
-        TomlFormat(f"the path of a folder, {_PATH_FORM}", _or_empty(_path)),
-        "The folder for the tables that agents write. Under systemd, add it to `ReadWritePaths`.",
+        TomlFormat(f"a directory path ({_PATH_FORM})", _or_empty(_path)),
+        (
+            "The directory in which tables written by agents are stored. If the node runs under systemd,"
+            " add this directory to `ReadWritePaths`."
+        ),
         _Example("/srv/drafts"),
     ] = ""
     agents_python: Annotated[
         _PathText,
-        "The Python that reads the data. Set it if the node's environment lacks your project's packages.",
+        (
+            "The Python interpreter that reads data for agents. Set this if your project's packages aren't"
+            " installed in the node's environment."
+        ),
         _Example("/srv/project/.venv/bin/python"),
     ] = ""
     agents_seconds: Annotated[
         int,
         msgspec.Meta(ge=1, le=3_600),
         TomlFormat("an integer from 1 to 3600"),
-        "The time limit of one query, in seconds.",
+        "The time limit for a single agent query, in seconds.",
         _Example(30),
     ] = 30
     agents_memory_mb: Annotated[
         int,
         msgspec.Meta(ge=64, le=1_048_576),
         TomlFormat("an integer from 64 to 1048576"),
-        "DuckDB's memory limit for one query, in megabytes. Its process may take twice as much, plus 512.",
+        (
+            "DuckDB's memory limit for a single agent query, in megabytes. The query process as a whole may"
+            " use twice this amount plus 512 MB."
+        ),
         _Example(1_024),
     ] = 1_024
     agents_days: Annotated[
         int,
         msgspec.Meta(ge=8, le=WITHHELD_DAYS_MAX),
         TomlFormat(f"an integer from 8 to {WITHHELD_DAYS_MAX}"),
-        "The days for which the node keeps the requests of agents, with their SQL. Backups include them.",
+        (
+            "The number of days that the node retains agent requests, including their SQL. Retained"
+            " requests are included in backups."
+        ),
         _Example(400),
     ] = 400
     results_data: Annotated[
         tuple[str, ...],
-        TomlFormat(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _list_reader(_path, "paths")),
-        "The folders with the results that officers look at before they approve, relative to the node directory.",
-        "The node also searches the folders that you have named for agents.",
+        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        (
+            "The directories that contain the results that approvers inspect before approving them,"
+            " relative to the node directory."
+        ),
+        "The node also searches the directories configured under `[agents]`.",
         _Example(("/srv/data",)),
     ] = ()
     results_python: Annotated[
         _PathText,
-        "The Python that reads these results. If it is not set, the setting for agents applies.",
+        "The Python interpreter that reads results for approvers. Defaults to `python` under `[agents]`.",
         _Example("/srv/project/.venv/bin/python"),
     ] = ""
     results_seconds: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
         TomlFormat("an integer from 1 to 3600"),
-        "The time limit for counting a result's rows, in seconds. If it is not set, the limit for agents applies.",
+        (
+            "The time limit for counting the rows in a result, in seconds. Defaults to `seconds` under"
+            " `[agents]`."
+        ),
         _Example(30),
     ] = None
     results_memory_mb: Annotated[
         Annotated[int, msgspec.Meta(ge=64, le=1_048_576)] | None,
         TomlFormat("an integer from 64 to 1048576"),
-        "The memory limit for counting a result's rows, in megabytes. If it is not set, the limit for agents applies.",
+        (
+            "The memory limit for counting the rows in a result, in megabytes. Defaults to `memory_mb`"
+            " under `[agents]`."
+        ),
         _Example(1_024),
     ] = None
     witness_outside: Annotated[
         tuple[NamedWitness, ...],
         TomlFormat(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
-        "Witnesses that cosign this node's log in each coalition (C2SP tlog-witness), and may publish its checkpoints.",
-        "Give each one's verifier key and submission prefix. Add `monitor` if its monitoring prefix is another URL.",
+        (
+            "External witnesses that cosign this node's log in each coalition, using the C2SP tlog-witness"
+            " protocol. Witnesses may publish the log's checkpoints."
+        ),
+        (
+            "For each witness, set `key` to its verifier key and `url` to its submission prefix. If its"
+            " monitoring prefix is a different URL, also set `monitor`."
+        ),
         _Example(
             (
                 NamedWitness(
@@ -489,8 +607,8 @@ class Config:
     ] = ()
     witness_partners: Annotated[
         _Flag,
-        "Let the members of your other coalitions cosign the log of your coalition of one.",
-        "They learn the name of that log, and its size at each checkpoint.",
+        "Whether the members of your other coalitions cosign the log of your single-member coalition.",
+        "If true, those members learn the log's name and its size at each checkpoint.",
         _Example(value=False),
     ] = False
     peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
@@ -504,7 +622,7 @@ class Config:
         document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
         for name, value in document.read(fields_of(Config)).items():
             if value != given[name]:
-                raise document.error((name,), f"{given[name]!r} is not written as {value!r}")
+                raise document.error((name,), f"{given[name]!r} must be written as {value!r}")
         problem = _disagreement(self)
         if problem is not None:
             raise MisfitError((problem[0],), problem[1])
@@ -518,10 +636,11 @@ class Config:
 _TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
 _NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
 _HEADING: Final = """\
-# Settings of a Comity node. The node ignores text after a #. Remove the # to set a key.
-# Check the file after a change with `comity config check`.
+# Comity node settings. To change a setting that is commented out, remove the leading #.
+# After editing this file, validate it with `comity config check`.
 """
-_PEERS: Final = "Addresses of other nodes. They replace those in coalition.toml."
+_COMMENT_WIDTH: Final = 108
+_PEERS: Final = "Addresses of other nodes. These override the addresses in coalition.toml."
 _PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
 
 
@@ -602,26 +721,38 @@ def config_in(document: TomlDocument) -> Config:
 def _disagreement(config: Config) -> tuple[str, str] | None:
     """A field whose value contradicts another field, and the reason."""
     if member_of(config.node) != config.member:
-        return "node", f"not under the organization {config.member}: spiffe://{config.member}/node/NAME"
+        return "node", (
+            f"the node ID must be in the domain {config.member}, in the form"
+            f" spiffe://{config.member}/node/NAME"
+        )
     if config.page_address and not config.page_listen:
-        return "page_address", 'the proxy needs a port to ask: add listen = "127.0.0.1:8410" under [page]'
+        return "page_address", (
+            'the reverse proxy needs a local port to forward requests to. Add listen = "127.0.0.1:8410"'
+            " under [page]."
+        )
     if config.proxy_password_file and "@" not in config.proxy:
-        return "proxy_password_file", 'a password needs a user: set proxy = "http://USER@HOST:PORT"'
+        return (
+            "proxy_password_file",
+            'a proxy password requires a username. Set proxy = "http://USER@HOST:PORT".',
+        )
     if len(config.peers) > PEERS_MAX:
-        return "peers", f"{len(config.peers)} nodes; at most {PEERS_MAX} are allowed"
+        return "peers", f"{len(config.peers)} nodes are listed, but the maximum is {PEERS_MAX}"
     named = [witness.key.partition("+")[0] for witness in config.witness_outside]
     if len(named) > min(len(set(named)), WITNESSES_MAX):
-        return "witness_outside", f"name at most {WITNESSES_MAX} witnesses, and each of them once"
+        return "witness_outside", f"list at most {WITNESSES_MAX} witnesses, with no duplicates"
     listen = config.workers_listen
     if listen and not config.workers_names and ip_address(host_and_port(listen)[0]).is_unspecified:
         return (
             "workers_listen",
-            'it names no host that workers can reach: add names = ["HOST"] under [workers]',
+            (
+                'this address doesn\'t tell workers which host to connect to. Add names = ["HOST"] under'
+                " [workers]."
+            ),
         )
     files = [f"workers_{name}_file" for name in ("certificate", "key", "ca")]
     given = [name for name in files if getattr(config, name)]
     if given and given != files:
-        return given[0], "certificate_file, key_file and ca_file are given together, or none of them"
+        return given[0], "`certificate_file`, `key_file`, and `ca_file` must be set together"
     return _login_disagreement(config)
 
 
@@ -630,19 +761,40 @@ def _login_disagreement(config: Config) -> tuple[str, str] | None:
     if not config.login_issuer:
         return None
     if not config.page_listen:
-        return "login_issuer", 'the page is off: add listen = "127.0.0.1:8410" under [page]'
+        return (
+            "login_issuer",
+            'login requires the web UI, which is disabled. Add listen = "127.0.0.1:8410" under [page].',
+        )
     if not config.login_client_id:
-        return "login_issuer", "add the client_id that the provider has for the page"
+        return "login_issuer", (
+            "`client_id` is missing. Set it to the client ID that you registered with the provider for the"
+            " web UI."
+        )
     if named == config.login_everybody:
-        return "login_issuer", "say who may log in: either `subjects` and `groups`, or `everybody = true`"
+        return "login_issuer", (
+            "specify who may log in. Either list `subjects` or `groups`, or set `everybody = true`, but not"
+            " both."
+        )
     if config.login_everybody and config.login_issuer == GOOGLE:
         return (
             "login_everybody",
-            'anybody can have an account there: set groups_claim = "hd", groups = ["DOMAIN"]',
+            (
+                'this would allow anyone with a Google account to log in. Set groups_claim = "hd" and'
+                ' groups = ["DOMAIN"] instead.'
+            ),
         )
     if config.login_groups_claim in _NO_GROUPS:
-        return "login_groups_claim", "a name or mail address can pass to another person: use `subjects`"
+        return "login_groups_claim", (
+            "names and email addresses can be reassigned to other people, so this claim can't be used for"
+            " access control. Use `subjects` instead."
+        )
     return None
+
+
+def _wrap_comment(text: str) -> list[str]:
+    """Wrap a setting's description into TOML comment lines."""
+    lines = textwrap.wrap(text, _COMMENT_WIDTH, break_long_words=False, break_on_hyphens=False)
+    return [f"# {line}" for line in lines]
 
 
 def format_config(config: Config) -> str:
@@ -669,7 +821,7 @@ def format_config(config: Config) -> str:
             )
             # An earlier release does not read a file with a table that it does not know.
             lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
-        lines += [f"# {note}" for note in notes if isinstance(note, str)]
+        lines += _wrap_comment(" ".join(note for note in notes if isinstance(note, str)))
         example = next((note.value for note in notes if isinstance(note, _Example)), None)
         shown = example is not None and value == setting.default
         lines.append(f"# {key} = {literal(example)}\n" if shown else f"{key} = {literal(value)}\n")

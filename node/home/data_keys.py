@@ -48,7 +48,7 @@ def in_realm(key: bytes, realm: str) -> bytes:
 def _secret(path: Path) -> bytes:
     secret, _ = read_file(path, SECRET_BYTES)
     if len(secret) != SECRET_BYTES:
-        raise ConfigError(f"{path} is damaged: take it from a backup of the node")
+        raise ConfigError(f"{path} is corrupted. Restore it from a backup of the node.")
     return secret
 
 
@@ -56,7 +56,9 @@ def shared_place(home: Home, purpose: str, coalition: bytes | None = None) -> Pa
     """Raises: ConfigError: the text is not the name of a purpose."""
     name = f"shared-{purpose}.secret"
     if not re.fullmatch(SHARED_KEY, name):
-        raise ConfigError(f"{purpose!r:.80} is not a purpose: a purpose has a-z, 0-9 and `_`")
+        raise ConfigError(
+            f"Invalid purpose {purpose!r:.80}. Use only lowercase letters, digits, and underscores."
+        )
     return home.keys / (name if coalition is None else f"shared-{purpose}.{coalition.hex()[:32]}.secret")
 
 
@@ -98,5 +100,5 @@ def read_shared_key_file(path: Path) -> tuple[str, bytes]:
     text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
     match = _HANDED.fullmatch(" ".join(text.split()))
     if match is None or key_id(bytes.fromhex(match[2])).hex() != match[3]:
-        raise ConfigError(f"{path}: this is not a file of `comity key share`, or it was changed")
+        raise ConfigError(f"{path} was not created by `comity key share`, or has been modified since.")
     return match[1], bytes.fromhex(match[2])

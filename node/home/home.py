@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client.audit_mode_file import OBSERVED_FILE, Observed
-from comity.node.home.private_files import write_file
+from comity.node.home.private_files import InsecurePermissionsError, write_file
 from comity.node.host.process_lock import LOCK_FILE
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ComityError, ConfigError
@@ -210,7 +210,7 @@ class Home:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.make_folders()
         except OSError as exc:
-            raise ConfigError(f"the node directory {self.path} cannot be made: {exc.strerror}") from exc
+            raise ConfigError(f"Can't create the node directory {self.path}: {exc.strerror}") from exc
         self.require_private()
 
     def make_folders(self) -> None:
@@ -235,24 +235,27 @@ class Home:
         """Raise a `ConfigError` if the path of the home is too long for its socket."""
         if len(os.fsencode(self.socket.absolute())) > SOCKET_BYTES_MAX:
             raise ConfigError(
-                f"node directory {self.path}: its path is too long, because its socket {self.socket.name} may have a"
-                f" path of at most {SOCKET_BYTES_MAX} bytes; choose a shorter path"
+                f"The path of the node directory {self.path} is too long. The full path to its socket,"
+                f" {self.socket.name}, can be at most {SOCKET_BYTES_MAX} bytes. Choose a shorter path."
             )
 
     def require_private(self) -> None:
         """Raise a `ConfigError` if the home or its folder of keys or tokens is missing, or open to other users."""
         if not self.config.exists() and not self.keys.exists():
-            raise ConfigError(f"{self.path} is not a node directory: `comity node init` makes one")
+            raise ConfigError(f"{self.path} is not a node directory. To create one, run `comity node init`.")
         for folder in (self.path, self.keys, self.tokens):
             try:
                 mode = stat.S_IMODE(folder.stat().st_mode)
             except OSError as exc:
-                cure = "`comity node init` makes a node directory"
+                cure = "To create a node directory, run `comity node init`."
                 if folder == self.tokens:
-                    cure = f"mkdir -m 700 {folder}, and start the node again: it makes new tokens"
-                raise ConfigError(f"{folder}: {exc.strerror}; {cure}") from exc
+                    cure = f"Run `mkdir -m 700 {folder}`, then restart the node to generate new tokens."
+                raise ConfigError(f"{folder}: {exc.strerror}. {cure}") from exc
             if mode & _OTHERS:
-                raise ConfigError(f"other users may look into {folder} (mode {mode:04o}): chmod 700 {folder}")
+                raise InsecurePermissionsError(
+                    f"{folder} is accessible to other users (mode {mode:04o}). To fix this, run:",
+                    command=f"chmod 700 {folder}",
+                )
 
 
 def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
@@ -263,7 +266,9 @@ def find_home(given: Path | None, environment: Mapping[str, str]) -> Home:
     """
     named = environment.get(HOME_VARIABLE)
     if given is None and named == "":
-        raise ConfigError(f"{HOME_VARIABLE} is set, and is empty: give it its value, or unset it")
+        raise ConfigError(
+            f"{HOME_VARIABLE} is set to an empty value. Set it to the path of a node directory, or unset it."
+        )
     return Home((given or Path(named or "~/.comity")).expanduser())
 
 

@@ -37,7 +37,7 @@ from comity.attestation.authority.signing import (
     key_id,
     key_problem,
 )
-from comity.node.home.private_files import PUBLIC, read_file, write_file
+from comity.node.home.private_files import PUBLIC, InsecurePermissionsError, read_file, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 
@@ -66,14 +66,14 @@ def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | Non
         ConfigError: there is a file already, the passphrase is empty or too long, or it cannot be written.
     """
     if passphrase is not None and not 1 <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
-        raise ConfigError(f"{path}: a passphrase has to have 1 to {PASSPHRASE_BYTES_MAX} bytes")
+        raise ConfigError(f"{path}: the passphrase must be 1 to {PASSPHRASE_BYTES_MAX} bytes long")
     if seed is not None and len(seed) != SEED_BYTES:
-        raise ConfigError(f"an Ed25519 seed has to have {SEED_BYTES} bytes, not {len(seed)}")
+        raise ConfigError(f"An Ed25519 seed must be {SEED_BYTES} bytes long, not {len(seed)}.")
     private = Ed25519PrivateKey.generate() if seed is None else Ed25519PrivateKey.from_private_bytes(seed)
     key = SigningKey.from_seed(private.private_bytes_raw())
     if path.exists():
         raise ConfigError(
-            f"{path}: this file exists already, and a key is never overwritten; choose another name"
+            f"{path} already exists, and Comity never overwrites a key. Choose a different file name."
         )
     protection = NoEncryption() if passphrase is None else BestAvailableEncryption(passphrase)
     data = private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
@@ -115,24 +115,29 @@ def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
     data, shared = read_file(path, KEY_FILE_BYTES_MAX)
     encrypted = _ENCRYPTED.search(data) is not None
     if b"PRIVATE KEY-----" not in data:
-        raise ConfigError(f"{path}: this is not a private key in PEM")
+        raise ConfigError(f"{path} is not a private key in PEM format.")
     if shared and not encrypted:
-        raise ConfigError(f"{path}: other users can read or write this private key: chmod 600 {path}")
+        raise InsecurePermissionsError(
+            f"The private key {path} is readable or writable by other users. To fix this, run:",
+            command=f"chmod 600 {path}",
+        )
     if encrypted and not passphrase:
-        raise ConfigError(f"{path}: this key is encrypted, and no passphrase was given")
+        raise ConfigError(f"The key {path} is encrypted, but no passphrase was provided.")
     try:
         private = load_pem_private_key(data, password=passphrase if encrypted else None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         # The error has no cause, because a parser's message about a private key must not be shown.
         if encrypted:
-            raise ConfigError(f"{path}: the passphrase is wrong, or the file is damaged") from None
-        raise ConfigError(f"{path}: this is not a private key in PEM") from None
+            raise ConfigError(
+                f"Can't decrypt {path}. The passphrase is incorrect, or the file is corrupted."
+            ) from None
+        raise ConfigError(f"{path} is not a private key in PEM format.") from None
     if not isinstance(private, Ed25519PrivateKey):
-        raise ConfigError(f"{path}: this is not an Ed25519 key")
+        raise ConfigError(f"{path} is not an Ed25519 key.")
     seed = private.private_bytes_raw()
     beside = companion(path)
     if beside.exists() and load_public(beside) != SigningKey.from_seed(seed).public:
-        raise ConfigError(f"{beside}: this is not the public key of {path.name}")
+        raise ConfigError(f"The public key {beside} doesn't match the private key {path.name}.")
     return seed
 
 
@@ -168,14 +173,14 @@ def load_public(path: Path) -> PublicKey:
         msgspec.ValidationError,
     ) as exc:
         raise ConfigError(
-            f"{path}: this is not a public key file, which is a JSON object with `suite`, and `public` and `key_id` "
-            "in hex"
+            f"{path} is not a valid public key file. Expected a JSON object with `suite`, plus hex-encoded"
+            " `public` and `key_id`."
         ) from exc
     problem = key_problem(key)
     if problem is not None:
         raise ConfigError(f"{path}: {problem}")
     if stated != key_id(key):
-        raise ConfigError(f"{path}: `key_id` does not belong to the key `public`")
+        raise ConfigError(f"{path}: `key_id` doesn't match the key in `public`")
     return key
 
 
@@ -198,7 +203,7 @@ def _of_pem(path: Path, data: bytes) -> dict[str, str]:
     if isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1):
         point = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
         return public_value(PublicKey(suite=P256, value=point))
-    raise ConfigError(f"{path}: this public key has to be for P-256 or Ed25519")
+    raise ConfigError(f"{path}: unsupported key type. The public key must be a P-256 or Ed25519 key.")
 
 
 def is_public(path: Path) -> bool:

@@ -95,7 +95,9 @@ class Provider:
             ConfigError: the file is missing or readable by others, or `joserfc` is not installed.
         """
         if find_spec("joserfc") is None:
-            raise ConfigError("[login] needs the package joserfc: install Comity with its extra `node`")
+            raise ConfigError(
+                "The [login] settings require the joserfc package. Install Comity with the `node` extra."
+            )
         return read_bearer_token(self._home, self.config.login_secret_file).decode()
 
     def discover(self) -> _Endpoints:
@@ -103,7 +105,10 @@ class Provider:
         issuer = self.config.login_issuer
         listed = _ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
         if listed.issuer != issuer:
-            raise ProviderError(f"the provider's issuer is {listed.issuer!r:.200}: write that under [login]")
+            raise ProviderError(
+                f"The login provider reports its issuer as {listed.issuer!r:.200}. Set `issuer` under"
+                " [login] to this value."
+            )
         self._endpoints = listed
         return listed
 
@@ -130,7 +135,10 @@ class Provider:
             self.log_in("comity-checks-its-client", "0" * 43, back, "")
         except ProviderError as exc:
             if exc.error in ("invalid_client", "unauthorized_client"):
-                raise ProviderError(f"{exc}: check client_id and secret_file under [login]") from exc
+                raise ProviderError(
+                    "The login provider rejected this client. Check `client_id` and `secret_file` under"
+                    f" [login]. The error was: {exc}"
+                ) from exc
             if exc.error not in ("invalid_grant", "invalid_request"):
                 raise
 
@@ -164,7 +172,7 @@ class Provider:
             person.name = str(claims.get("preferred_username") or claims.get("name") or "")[:200]
         elif not (person.subject and tokens.access_token):
             # Only a refresh may come without an ID token.
-            raise ProviderError("the provider has sent no ID token")
+            raise ProviderError("The login provider did not return an ID token.")
         if config.login_everybody or person.subject in config.login_subjects:
             return
         pointers: Any = claims.get("_claim_names")
@@ -172,18 +180,19 @@ class Provider:
             bearer = {"Authorization": f"Bearer {tokens.access_token}"}
             claims = _ask(listed.userinfo_endpoint, dict[str, Any], bearer)
             if claims.get("sub") != person.subject:
-                raise ProviderError("the provider's user information is about another subject")
+                raise ProviderError(
+                    "The login provider's UserInfo response is for a different subject than the ID token."
+                )
         held: Any = claims.get(config.login_groups_claim)
         is_elsewhere = held is None and isinstance(pointers, dict) and config.login_groups_claim in pointers
         if config.login_groups and is_elsewhere:
             raise NotAllowedError(
-                f"the provider has left out the groups of the subject {person.subject!r:.260}, as Entra does above 200"
-                " groups: have it send only the groups that are assigned to this application"
+                f"The login provider omitted the groups for user {person.subject!r:.260}. Microsoft Entra"
+                " does this for users in more than 200 groups. Configure the provider to send only the"
+                " groups that are assigned to this application."
             )
         if not any(name == held or (isinstance(held, list) and name in held) for name in config.login_groups):
-            raise NotAllowedError(
-                f"the settings of this node do not let the subject {person.subject!r:.260} in"
-            )
+            raise NotAllowedError(f"This node's settings don't allow user {person.subject!r:.260} to log in.")
 
     def _claims(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
         """Check an ID token. The keys are fetched for each token, so new and withdrawn keys count at once."""
@@ -202,7 +211,7 @@ class Provider:
         except Exception as exc:
             # Malformed keys and headers raise Python's own errors.
             why = f"{exc!s:.200}" if isinstance(exc, errors.ClaimError) else type(exc).__name__
-            raise ProviderError(f"the provider's ID token is not valid: {why}") from exc
+            raise ProviderError(f"The login provider's ID token is invalid: {why}") from exc
         return claims
 
 
@@ -210,7 +219,7 @@ def _checked_url(url: str) -> str:
     try:
         return webhook_url(url)
     except ValueError as exc:
-        raise ProviderError(f"the provider names the endpoint {url!r:.200}: {exc}") from exc
+        raise ProviderError(f"The login provider lists an invalid endpoint {url!r:.200}: {exc}") from exc
 
 
 def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: bytes | None = None) -> T:
@@ -227,7 +236,7 @@ def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: b
             status, data = answer.status, answer.read(ANSWER_BYTES_MAX)
     except (OSError, http.client.HTTPException, ValueError) as exc:
         why = exc if isinstance(exc, OSError) else type(exc).__name__
-        raise ProviderError(f"{url} does not answer{route}: {why}") from exc
+        raise ProviderError(f"No response from {url}{route}: {why}") from exc
     finally:
         timer.cancel()
         route.connection.close()
@@ -237,6 +246,6 @@ def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: b
         error = msgspec.json.decode(data, type=_Refusal).error
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
         raise ProviderError(
-            f"{url} answers with status {status}, and not as OpenID Connect requires"
+            f"{url} returned HTTP {status} with a body that is not a valid OpenID Connect response."
         ) from exc
-    raise ProviderError(f"{url} answers with status {status} and the error {error!r:.60}", error)
+    raise ProviderError(f"{url} returned HTTP {status} with the error {error!r:.60}.", error)

@@ -29,9 +29,9 @@ def connector(home: Path, config: Config) -> Connect:
             else:
                 proxy = proxy_for("https", host, port)
         except ConfigError as exc:
-            raise ProxyError(f"the proxy cannot be used: {exc}") from None
+            raise ProxyError(f"can't use the proxy: {exc}") from None
         if proxy is None:
-            raise ProxyError("no proxy is set")
+            raise ProxyError("no proxy is configured")
         return await tunnel((proxy.host, proxy.port), proxy.headers, host, port)
 
     async def connect(host: str, port: int) -> trio.SocketStream:

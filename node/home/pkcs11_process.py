@@ -30,9 +30,9 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
         if _token_matches(p11, slot, path)
     ]
     if not slots:
-        return {"gone": "no such token is present. Connect it, or check the address"}
+        return {"gone": "no matching token was found. Connect the token, or check the key address."}
     if len(slots) > 1:
-        raise _WrongError(f"{len(slots)} tokens fit the address: add token= or serial=")
+        raise _WrongError(f"{len(slots)} tokens match this key address. Add token= or serial= to select one.")
     token, kind, pin = slots[0].get_token(), p11.ObjectClass, asked["pin"]
     wanted = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
     wanted = {name: value for name, value in wanted.items() if value}
@@ -47,7 +47,8 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
         return {"needs_pin": True}
     if token.flags & flags.USER_PIN_FINAL_TRY:
         raise _WrongError(
-            "one more wrong PIN locks the token, so none was tried. Log in with the token's own tool"
+            "one more incorrect PIN would lock the token, so Comity did not try to log in. Log in with the"
+            " token vendor's tool first."
         )
     with token.open(user_pin=pin) as session:
         key = _only_key(p11, session, kind.PRIVATE_KEY, wanted)
@@ -72,7 +73,10 @@ def _only_key(p11: Any, session: Any, kind: Any, wanted: dict[Any, Any]) -> Any:
     keys = list(session.get_objects({p11.Attribute.CLASS: kind, **wanted}))
     if len(keys) != 1:
         what = "public" if kind == p11.ObjectClass.PUBLIC_KEY else "private"
-        raise _WrongError(f"{len(keys)} {what} keys of the token fit the address: name one by object= or id=")
+        raise _WrongError(
+            f"{len(keys)} {what} keys on the token match this key address. Use object= or id= to select"
+            " exactly one."
+        )
     return keys[0]
 
 
@@ -83,7 +87,7 @@ def _public(p11: Any, key: Any) -> dict[str, Any]:
         return {"suite": "p256", "public": (bytes([2 + point[-1] % 2]) + point[:32]).hex()}
     if key.key_type == p11.KeyType.EC_EDWARDS and len(point := key[p11.Attribute.EC_POINT]) in (32, 34):
         return {"suite": "ed25519", "public": point[-32:].hex()}
-    return {"wrong": "the key has to be for P-256 or Ed25519"}
+    return {"wrong": "unsupported key type. The key must be a P-256 or Ed25519 key."}
 
 
 def _sign(p11: Any, key: Any, message: bytes, pin: str | None) -> bytes:
@@ -101,18 +105,30 @@ def answered(asked: dict[str, Any]) -> dict[str, Any]:
     try:
         p11: Any = importlib.import_module("pkcs11")
     except ImportError:
-        return {"wrong": "the package python-pkcs11 is missing: pip install '/path/to/comity[pkcs11]'"}
+        return {
+            "wrong": (
+                "the python-pkcs11 package is not installed. To install it, run: pip install"
+                " '/path/to/comity[pkcs11]'"
+            )
+        }
     try:
         return _answer(p11, asked)
     except _WrongError as exc:
         return {"wrong": str(exc)}
     except (p11.PinIncorrect, p11.PinInvalid, p11.PinLenRange):
-        return {"wrong": "the PIN is wrong. It was tried once; a token locks after a few wrong PINs"}
+        return {
+            "wrong": (
+                "incorrect PIN. Comity tried it only once, because tokens lock after a few failed attempts."
+            )
+        }
     except (p11.PinLocked, p11.PinExpired):
-        return {"wrong": "the PIN is locked or has expired. Ask the token's administrator"}
+        return {"wrong": "the PIN is locked or has expired. Contact the token's administrator."}
     except p11.PKCS11Error as exc:
         return {
-            "gone": f"the module reports {str(exc) or type(exc).__name__}. Check the token and its module"
+            "gone": (
+                f"the PKCS#11 module reported {str(exc) or type(exc).__name__}. Check the token and the"
+                " module."
+            )
         }
 
 

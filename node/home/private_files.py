@@ -21,6 +21,10 @@ _READING: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BI
 """Non-blocking, or opening a pipe would wait for its writer. Windows has only the last flag, and POSIX lacks it."""
 
 
+class InsecurePermissionsError(ConfigError):
+    """A file or directory that must be private is accessible to other users."""
+
+
 @contextmanager
 def translated(path: Path, doing: str) -> Generator[None, None, None]:
     """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
@@ -30,9 +34,12 @@ def translated(path: Path, doing: str) -> Generator[None, None, None]:
         folder = path.parent
         if doing == "written" and isinstance(exc, FileNotFoundError):
             raise ConfigError(
-                f"{path}: cannot be written, because the folder {folder} does not exist; make it first"
+                f"{path} could not be written, because the directory {folder} does not exist. Create it"
+                " first."
             ) from exc
-        raise ConfigError(f"{path}: cannot be {doing}: {exc.strerror or exc}") from exc
+        raise ConfigError(
+            f"{path} could not be {'created' if doing == 'made' else doing}: {exc.strerror or exc}"
+        ) from exc
 
 
 def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
@@ -48,10 +55,10 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
         with os.fdopen(descriptor, "rb") as file:
             state = os.fstat(descriptor)
             if not stat.S_ISREG(state.st_mode):
-                raise ConfigError(f"{path}: this is not a regular file")
+                raise ConfigError(f"{path} is not a regular file.")
             data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise ConfigError(f"{path}: this file is longer than {bytes_max} bytes")
+        raise ConfigError(f"{path} exceeds the size limit of {bytes_max} bytes.")
     owners = (os.geteuid(), 0) if hasattr(os, "geteuid") else ()
     foreign = state.st_uid not in owners
     return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
@@ -65,7 +72,10 @@ def read_private(path: Path, bytes_max: int, what: str) -> bytes:
     """
     data, shared = read_file(path, bytes_max)
     if shared:
-        raise ConfigError(f"{path}: other users can read or write this {what}: chmod 600 {path}")
+        raise InsecurePermissionsError(
+            f"The {what} {path} is readable or writable by other users. To fix this, run:",
+            command=f"chmod 600 {path}",
+        )
     return data
 
 
@@ -113,7 +123,7 @@ def require_no_device(path: Path) -> None:
     A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
     """
     if is_special(path):
-        raise ConfigError(f"{path}: this is a device or a pipe, not a file")
+        raise ConfigError(f"{path} is a device, pipe, or socket, not a regular file.")
 
 
 def sync_folder(folder: Path) -> None:

@@ -46,7 +46,7 @@ def remembered(home: Home) -> dict[PublicKey, Remembered]:
         entries = msgspec.json.decode(read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[Remembered])
     except (msgspec.MsgspecError, UnicodeError) as exc:
         raise ConfigError(
-            f"{home.devices} is damaged: delete it, and run `comity key show KEY --remember`"
+            f"{home.devices} is corrupted. Delete it, then run `comity key show KEY --remember`."
         ) from exc
     return {entry.key: entry for entry in entries}
 
@@ -74,15 +74,20 @@ def recalled(home: Home, entry: Remembered) -> Device:
     device = Device(entry.address, Path(entry.folder), entry.key)
     if not is_confirmed(home, entry):
         text = (
-            f"{home.devices} names {visible_word(entry.address)}, in the folder {visible_word(entry.folder)}"
+            f"{home.devices} lists the key address {visible_word(entry.address)} (working directory:"
+            f" {visible_word(entry.folder)})"
         )
         if sys.stdin.isatty():
-            sys.stderr.write(f"{text}.\nThe node can change that file. Is this your key's address? [y/N]: ")
+            sys.stderr.write(
+                f"{text}.\nThe node has write access to that file. Is this the correct address for your key?"
+                " [y/N]: "
+            )
             sys.stderr.flush()
         if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError(
-                f"{text}. The node can change that file, and you have not confirmed this address, so it was not used."
-                " Name your key with --organization-key or COMITY_ORGANIZATION_KEY, or confirm it at a terminal"
+                f"{text}. The address was not used, because the node has write access to that file and you"
+                " haven't confirmed the address. Specify your key with --organization-key or"
+                " COMITY_ORGANIZATION_KEY, or run the command in a terminal to confirm the address."
             )
         _confirm(home, entry)
     return device

@@ -81,9 +81,9 @@ def undone(home: Home, since: int = 0) -> list[str]:
         if 0 < confirmed < since:
             continue
         state = (
-            f"The operator confirmed its lists and credentials at {date_of(confirmed)}."
+            f"The operator confirmed the node's lists and credentials at {date_of(confirmed)}."
             if confirmed
-            else "The operator has not confirmed its lists and credentials."
+            else "The operator has not confirmed that the node's lists and credentials are up to date."
         )
         sentences.append(f"{undone_by(restore)} {state}")
     return sentences
@@ -91,11 +91,15 @@ def undone(home: Home, since: int = 0) -> list[str]:
 
 def undone_by(restore: Restore) -> str:
     """Say when a home was restored, and which changes that may have undone."""
-    backup = f"a backup of {date_of(restore.backup)}" if restore.backup else "a backup"
+    backup = f"a backup taken at {date_of(restore.backup)}" if restore.backup else "a backup"
     if restore.set_back:
-        backup = f"a disk that was set back{f' to {date_of(restore.backup)}' if restore.backup else ''}"
+        backup = (
+            "a disk that was reverted to"
+            f" {f'its state at {date_of(restore.backup)}' if restore.backup else 'an earlier state'}"
+        )
     return (
-        f"The node was restored at {date_of(restore.at)} from {backup}. These changes in between are undone, unless a"
-        " partner holds them: new versions of lists, revocations, suspensions, invalidations, changes of"
-        " the settings and of the organization's own rules, and ends of audit mode."
+        f"The node was restored at {date_of(restore.at)} from {backup}. Any of the following that happened"
+        " in between have been undone, unless a partner has a record of them: new versions of lists,"
+        " revocations, suspensions, invalidations, changes to the settings or to the organization's own"
+        " rules, and turning off audit mode."
     )

@@ -42,7 +42,7 @@ def secret_named(home: Home, name: bytes) -> bytes:
     secret = read_file(path, SECRET_BYTES)[0] if path.exists() else b""
     if secret_id(secret) != name:
         raise ConfigError(
-            f"{path} is missing or damaged: take keys/{path.name} out of a backup, which is a tar file"
+            f"{path} is missing or corrupted. Extract keys/{path.name} from a backup, which is a tar archive."
         )
     return secret
 
@@ -61,7 +61,8 @@ def sealing_secret(home: Home) -> bytes:
     """
     if not (listed := _listed_ids(home)):
         raise ConfigError(
-            f"nothing is sealed before a backup holds the secret: run `comity node backup FILE --home {home.word}`"
+            "Comity doesn't seal data until the sealing secret has been backed up. To create a backup, run"
+            f" `comity node backup FILE --home {home.word}`."
         )
     return secret_named(home, listed[-1])
 
@@ -77,7 +78,9 @@ def files_for_backup(home: Home, *, renew: bool) -> dict[str, bytes]:
     try:
         held |= {name: secret_named(home, name) for name in listed}
     except ConfigError as exc:
-        raise ConfigError(f"{exc}. If it is lost for good, delete its line in keys/{_IDS}") from exc
+        raise ConfigError(
+            f"{exc} If the secret is permanently lost, delete its line from keys/{_IDS}."
+        ) from exc
     if renew or not listed:
         new = secrets.token_bytes(SECRET_BYTES)
         held[secret_id(new)] = new

@@ -22,7 +22,9 @@ def read_bearer_token(home: Path, file: str) -> bytes:
     """
     token = read_secret(home, file, 0)
     if file and not re.fullmatch(rb"[ -~]+", token):
-        raise ConfigError(f"{home / file}: this is not a token: write it as one line of ASCII")
+        raise ConfigError(
+            f"{home / file} doesn't contain a valid token. The token must be a single line of ASCII text."
+        )
     return token
 
 
@@ -38,7 +40,7 @@ def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> byt
     secret = read_private(path, SECRET_BYTES_MAX, "secret").strip()
     if len(secret) < bytes_min:
         raise ConfigError(
-            f"{path}: this secret is too short; it needs at least {bytes_min} bytes, e.g. from openssl rand "
-            "-hex 32"
+            f"The secret in {path} is too short. It must be at least {bytes_min} bytes long. You can"
+            " generate one with `openssl rand -hex 32`."
         )
     return secret

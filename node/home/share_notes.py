@@ -42,7 +42,7 @@ def write_partner_shares(home: Home, shares: PartnerShares) -> None:
     """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
     data = msgspec.json.encode(shares)
     if len(data) > NOTE_BYTES_MAX:
-        raise ConfigError(f"{home.partner_shares} would exceed {NOTE_BYTES_MAX:,} bytes")
+        raise ConfigError(f"{home.partner_shares} would exceed the size limit of {NOTE_BYTES_MAX:,} bytes.")
     write_file(home.partner_shares, data)
 
 

@@ -115,12 +115,14 @@ class SharedFiles:
             if digest:
                 self._finish(draft, folder / whole, upload, digest, salted=salted)
         except FileNotFoundError:
-            raise _broken("its first parts are gone") from None
+            raise _broken("earlier parts of the upload are missing") from None
         except OSError as exc:
             self._delete([draft])
             self._used = None
-            text = f"the node cannot keep the file for partners in {self._root}: {exc.strerror}"
-            raise Refused("shares_full", text, hint="make room on that disk, and run the step again") from exc
+            text = f"The node can't store the shared file in {self._root}: {exc.strerror}"
+            raise Refused(
+                "shares_full", text, hint="Free up space on that disk, then run the step again."
+            ) from exc
         except Refused:
             self._delete([draft])
             raise
@@ -129,7 +131,7 @@ class SharedFiles:
         with self._lock:
             before = size_of(draft) or 0
             if before < offset:
-                raise _broken("its first parts are gone")
+                raise _broken("earlier parts of the upload are missing")
             self._reserve(draft, offset + len(data) - before)
             if not offset:
                 for folder in (self._root, draft.parent.parent, draft.parent):
@@ -151,9 +153,12 @@ class SharedFiles:
         if self._used + more > self._bytes_max:
             raise Refused(
                 "shares_full",
-                f"the files of shared assets would exceed the node's quota of {self._bytes_max:,} bytes",
-                hint="raise `shares_bytes_max` in node.toml and restart the node, or stop a share. `comity share` lists"
-                " their sizes",
+                f"Storing this file would exceed the node's quota of {self._bytes_max:,} bytes for shared"
+                " assets.",
+                hint=(
+                    "Increase `shares_bytes_max` in node.toml and restart the node, or stop sharing an"
+                    " asset. To see the size of each share, run `comity share`."
+                ),
             )
         self._used += more
 
@@ -161,7 +166,7 @@ class SharedFiles:
         with draft.open("rb") as file:
             sealed_digest = _digest_if_sealed(file, upload)
             if (sealed_digest or _digest_in_clear(file, salted=salted)) != digest:
-                raise _broken("it has another digest than the step says")
+                raise _broken("its digest doesn't match the one that the step reported")
             os.fsync(file.fileno())
         draft.replace(whole.with_name(whole.name + _SEALED) if sealed_digest else whole)
         sync_folder(whole.parent)
@@ -215,7 +220,9 @@ def _generation(path: Path) -> int:
 
 
 def _broken(why: str) -> Refused:
-    return Refused("transfer_broken", f"the node has not got the whole file for partners: {why}")
+    return Refused(
+        "transfer_broken", f"The node did not receive the complete file to share with partners: {why}."
+    )
 
 
 def _digest_if_sealed(file: BinaryIO, upload: Upload) -> str:

@@ -83,7 +83,10 @@ class Device:
             self.name = f"command:{''.join(self._words[:1])}"
             is_whole = scheme == "command" and bool(self._words and files)
         if not is_whole:
-            raise ConfigError(f"the address of a key is {_FORMS}. If you mean a new file, begin with ./")
+            raise ConfigError(
+                f"Invalid key address. Expected {_FORMS}. If you meant a new key file, start the path with"
+                " `./`."
+            )
         if files and public is None:
             self._public = load_public(self.folder / Path(files[0]).expanduser())
 
@@ -113,8 +116,9 @@ class Device:
                 if verify_signature(key, message, signature):
                     return signature
             raise ConfigError(
-                f"{self.name}: the answer is not a signature by the key {self.key_id.hex()[:16]}. Check that the public"
-                " key is the right one. A command prints only the signature, as bytes or in base64"
+                f"{self.name}: the output is not a valid signature by key {self.key_id.hex()[:16]}. Check"
+                " that you specified the correct public key. A signing command must print only the"
+                " signature, as raw bytes or base64."
             )
         except ComityError as exc:
             self._failure = exc
@@ -137,7 +141,8 @@ class Device:
         module = self.folder / os.fsdecode(self._query["module-path"])
         if not module.is_file():
             raise ConfigError(
-                f"{self.name}: the module {module} does not exist. Install it, or change module-path"
+                f"{self.name}: the PKCS#11 module {module} does not exist. Install it, or correct"
+                " `module-path`."
             )
         self._pin = self._pin or self._given_pin()
         asked = {
@@ -149,12 +154,14 @@ class Device:
         words = [sys.executable, "-P", str(Path(__file__).with_name("pkcs11_process.py"))]
         lines = self._run(words, json.dumps(asked).encode()).splitlines()
         answers = (line for line in reversed(lines) if line.startswith(b'{"'))
-        answer: dict[str, Any] = json.loads(next(answers, b'{"gone": "the module gave no answer"}'))
+        answer: dict[str, Any] = json.loads(
+            next(answers, b'{"gone": "the PKCS#11 module returned no response"}')
+        )
         if "needs_pin" in answer:
-            if not sys.stdin.isatty() or not (typed := getpass.getpass(f"PIN of {visible(self.name)}: ")):
+            if not sys.stdin.isatty() or not (typed := getpass.getpass(f"PIN for {visible(self.name)}: ")):
                 raise ConfigError(
-                    f"{self.name}: the token needs its PIN: type it at a terminal, set {PIN_VARIABLE}, or add"
-                    " &pin-source=FILE to the address"
+                    f"{self.name}: the token requires a PIN. Enter it in a terminal, set {PIN_VARIABLE}, or"
+                    " add &pin-source=FILE to the key address."
                 )
             self._pin = typed
             return self._ask_token(message)
@@ -184,7 +191,7 @@ class Device:
                     start_new_session=True,
                 )
             except OSError as exc:
-                raise ConfigError(f"{self.name}: the program cannot be started: {exc.strerror}") from exc
+                raise ConfigError(f"{self.name}: the program could not be started: {exc.strerror}") from exc
             with process, _ended_as_by_ctrl_c():
                 try:
                     if isinstance(source, bytes) and process.stdin is not None:
@@ -196,24 +203,26 @@ class Device:
                         os.killpg(process.pid, signal.SIGKILL)
             if process.returncode != 0:
                 printed = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
-                last = " ".join(printed.split())[-400:] or "it gave no reason"
-                raise DeviceError(f"{self.name}: the program ended with status {process.returncode}: {last}")
+                last = " ".join(printed.split())[-400:] or "no error output"
+                raise DeviceError(f"{self.name}: the program exited with status {process.returncode}: {last}")
             return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
 
     def _await(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
         limit, begun, is_shown = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
         if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
-            raise ConfigError(f"{TIMEOUT_VARIABLE} has to be a whole number of seconds, at least 1")
+            raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
         while (waited := time.monotonic() - begun) < int(limit):
             if waited >= SLOW_S and not is_shown:
-                sys.stderr.write(f"comity: waiting for {visible(self.name)}, for at most {limit} s\n")
+                sys.stderr.write(f"comity: waiting up to {limit} seconds for {visible(self.name)}\n")
                 is_shown = True
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.1)
                 return
             if any(os.fstat(file.fileno()).st_size > OUTPUT_BYTES_MAX for file in files):
-                raise DeviceError(f"{self.name}: the program prints far more than a signature")
-        raise DeviceError(f"{self.name}: no answer within {limit} s. Try again, or raise {TIMEOUT_VARIABLE}")
+                raise DeviceError(f"{self.name}: the program's output is too large to be a signature")
+        raise DeviceError(
+            f"{self.name}: timed out after {limit} seconds. Try again, or increase {TIMEOUT_VARIABLE}."
+        )
 
 
 KeyName: TypeAlias = Path | str | Device
@@ -247,13 +256,13 @@ def _attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, 
     for name, equals, value in (pair.partition("=") for pair in text.split(separator) if pair):
         if "pin-value" in f"{name}={value}":
             raise ConfigError(
-                f"an address is stored and shown, so it takes no pin-value: set {PIN_VARIABLE}, use pin-source=FILE,"
-                " or type the PIN when the command asks"
+                "A key address can't include `pin-value`, because addresses are stored and displayed. Set"
+                f" {PIN_VARIABLE}, use pin-source=FILE, or enter the PIN when prompted."
             )
         if name not in known or name in attributes or not equals:
             raise ConfigError(
-                f"a pkcs11: address can have {', '.join(_PATH)} before the `?`, and {', '.join(_QUERY)} after it;"
-                " each once, as NAME=VALUE"
+                f"Invalid pkcs11: address. The supported attributes are {', '.join(_PATH)} before the `?`,"
+                f" and {', '.join(_QUERY)} after it. Each may appear once, as NAME=VALUE."
             )
         attributes[name] = unquote_to_bytes(os.fsencode(value))
     return attributes

@@ -47,7 +47,11 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
     digest = id_in_form(form.digest, "digest")
     path, end = home.subject_index(digest), form.offset + len(form.data)
     if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
-        raise Refused("form_invalid", f"a part lies within an index of at most {INDEX_BYTES_MAX} bytes", 422)
+        raise Refused(
+            "form_invalid",
+            f"The part must lie within the index, and the index can be at most {INDEX_BYTES_MAX} bytes.",
+            422,
+        )
     if path.exists():
         return True
     draft = path.with_suffix(".part")
@@ -55,7 +59,7 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
             if form.offset > file.seek(0, os.SEEK_END):
-                raise Refused("form_invalid", "offset: the part before this one is missing", 422)
+                raise Refused("form_invalid", "offset: the previous part has not been uploaded", 422)
             file.seek(form.offset)
             file.write(form.data)
             if end < form.size:
@@ -63,7 +67,7 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
             file.seek(0)
             if hashlib.file_digest(file, "sha256").digest() != digest:
                 draft.unlink()
-                raise Refused("form_invalid", "digest: the parts are not an index with this digest", 422)
+                raise Refused("form_invalid", "digest: the uploaded parts don't match this digest", 422)
             os.fsync(file.fileno())
         draft.replace(path)
         sync_folder(path.parent)
@@ -78,7 +82,9 @@ def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
     """
     heading = heading_in(home, id_in_form(digest, "subjects"))
     if heading is None or heading.salt not in salts:
-        raise Refused("form_invalid", "subjects: the node has no such index of this version", 422)
+        raise Refused(
+            "form_invalid", "subjects: the node has no index with this digest for this version", 422
+        )
 
 
 def search(
@@ -128,7 +134,7 @@ def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
     heading = heading_of(data[:HEADING_BYTES_MAX])
     key = derived_key(home, heading.salt) if heading is not None else b""
     if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
-        raise ConfigError("its index was changed, or was made under another secret")
+        raise ConfigError("its index was modified or was built with a different secret")
     places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
     hashes, spellings = bytearray(), bytearray()
     for at in places:
@@ -137,5 +143,8 @@ def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
     if len(hashes) > LISTED_MAX * LISTED_BYTES:
         raise ConfigError(f"it has more than {LISTED_MAX} entries")
     if in_any_spelling and hashes and not heading.spellings:
-        raise ConfigError("an earlier version of Comity made it, so it would miss an id in another spelling")
+        raise ConfigError(
+            "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
+            " differently"
+        )
     return ListedValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))

@@ -27,8 +27,8 @@ def make_tokens(home: Home) -> None:
     missing = [path for path in map(home.token, ROLES) if not path.exists()]
     if missing and (how := how_to_stop(home.socket)):
         raise ConfigError(
-            f"{missing[0]}: this file does not exist, and a node runs in this directory. Stop that node and start it"
-            f" again: then it makes the file. To stop it: {how}"
+            f"The token file {missing[0]} is missing, and a node is running in this node directory. Restart"
+            f" the node to recreate the file. To stop the node: {how}"
         )
     for path in missing:
         write_file(path, f"{secrets.token_urlsafe(TOKEN_BYTES)}\n".encode(), replace=False)
@@ -39,8 +39,8 @@ def read_token(path: Path) -> bytes:
     token = read_private(path, TOKEN_FILE_BYTES_MAX, "token").strip()
     if len(token) < TOKEN_BYTES:
         raise ConfigError(
-            f"{path}: this is not a token. Stop the node if it runs, remove the file, and start the node: it makes a "
-            "new one"
+            f"{path} doesn't contain a valid token. Stop the node if it is running, delete the file, and"
+            " start the node to generate a new token."
         )
     return token
 

@@ -120,19 +120,19 @@ def load_into(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) and not isinstance(exc, ssl.SSLError) else exc
         raise ConfigError(
-            f"{files[0]} and {files[1]} are not a certificate with its private key in PEM: {reason}"
+            f"Can't load {files[0]} and {files[1]} as a PEM certificate and its private key: {reason}"
         ) from exc
 
 
 def _no_password() -> str:
-    raise ValueError("the key is encrypted, and a node has nobody to ask for the password")
+    raise ValueError("the key is encrypted, and the node can't prompt for a password")
 
 
 def _certificates(path: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(read_file(path, FILE_BYTES_MAX)[0])
     except ValueError as exc:
-        raise ConfigError(f"{path}: there is no certificate in PEM in this file") from exc
+        raise ConfigError(f"{path} doesn't contain a PEM certificate.") from exc
 
 
 def _authority(home: Home, now: int) -> _Issuer:
@@ -144,17 +144,15 @@ def _authority(home: Home, now: int) -> _Issuer:
         key = load_pem_private_key(data, password=None)
         certificate = x509.load_pem_x509_certificate(data)
     except (ValueError, TypeError) as exc:
-        raise ConfigError(f"{path} is damaged: {_ANEW}") from exc
+        raise ConfigError(f"{path} is corrupted. {_ANEW}") from exc
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError(f"{path} holds a key of another kind: {_ANEW}")
+        raise ConfigError(f"{path} contains an unsupported type of key. {_ANEW}")
     if certificate.not_valid_after_utc.timestamp() <= now:
-        raise ConfigError(f"{path}: this certificate authority has ended: {_ANEW}")
+        raise ConfigError(f"The CA certificate in {path} has expired. {_ANEW}")
     return _Issuer(certificate, key)
 
 
-_ANEW: Final = (
-    "remove the file, stop the node and start it again, and issue new tokens with `comity worker issue`"
-)
+_ANEW: Final = "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
 
 
 def _make_authority(path: Path, now: int) -> None:

@@ -26,7 +26,7 @@ FILE_BYTES_MAX: Final = 65_536
 PATTERNS_MAX: Final = 64
 """More patterns than a team has groups of assets. Each call compares them."""
 NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
-NAME_WANTED: Final = "1 to 63 lower-case letters, digits, - and _, such as etl-1"
+NAME_WANTED: Final = "1 to 63 lowercase letters, digits, hyphens, or underscores, such as etl-1"
 
 
 class WorkerToken(msgspec.Struct, frozen=True):
@@ -66,12 +66,13 @@ def issue(home: Home, name: str, assets: tuple[str, ...], realm: str, now: int, 
             WorkerToken,
         )
     except msgspec.ValidationError as exc:
-        raise ConfigError(f"the bounds of {name} are not right: {exc}") from exc
+        raise ConfigError(f"Invalid token scope for worker {name}: {exc}") from exc
     home.workers.mkdir(mode=0o700, exist_ok=True)
     path = home.worker(name)
     if path.exists():
         raise ConfigError(
-            f"there is a token for {name} already: choose another name, or end it with `comity worker revoke {name}`"
+            f"Worker {name} already has a token. Choose a different name, or revoke the existing token with:",
+            command=f"comity worker revoke {name}",
         )
     write_file(path, msgspec.json.encode(token), replace=False)
     return secret
@@ -95,10 +96,10 @@ def revoke(home: Home, name: str) -> None:
         # Otherwise a loss of power would bring the token back.
         sync_folder(home.workers)
     except FileNotFoundError as exc:
-        known = ", ".join(token.name for token in list_tokens(home)) or "there are none"
-        raise ConfigError(f"no worker is named {name}; the names are: {known}") from exc
+        known = ", ".join(token.name for token in list_tokens(home)) or "none"
+        raise ConfigError(f"Unknown worker {name}. Known workers: {known}") from exc
     except OSError as exc:
-        raise ConfigError(f"{home.worker(name)} cannot be removed: {exc.strerror}") from exc
+        raise ConfigError(f"Can't delete {home.worker(name)}: {exc.strerror}") from exc
 
 
 def list_tokens(home: Home) -> list[WorkerToken]:
@@ -130,7 +131,7 @@ def _digest(token: bytes) -> str:
 
 def _require_name(name: str) -> None:
     if NAME.fullmatch(name) is None:
-        raise ConfigError(f"{name!r:.80} is not the name of a worker: use {NAME_WANTED}")
+        raise ConfigError(f"Invalid worker name {name!r:.80}. Use {NAME_WANTED}.")
 
 
 def _read(home: Home, name: str) -> WorkerToken:
@@ -139,4 +140,6 @@ def _read(home: Home, name: str) -> WorkerToken:
     try:
         return msgspec.json.decode(data, type=WorkerToken)
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
-        raise ConfigError(f"{path} is not what `comity worker issue` writes: {exc}. Remove it") from exc
+        raise ConfigError(
+            f"{path} is not a valid token file from `comity worker issue`. Delete it. The error was: {exc}"
+        ) from exc

@@ -54,9 +54,9 @@ class SignedAuditMode:
 def why_cannot_sign(core: CoalitionCore) -> str:
     """Why the node cannot sign a change of control in a coalition; empty if it can."""
     if core.is_set_back:
-        return f"its disk was set back, and it needs a new key from `{core.renewing}`"
+        return f"its disk was reverted to an earlier state, so it needs a new key (run `{core.renewing}`)"
     is_certified = core.log.origin and core.clock.now() < (certificate_end(core) or 0)
-    return "" if is_certified else f"its key has no certificate in force in the coalition {core.name}"
+    return "" if is_certified else f"its key has no valid certificate in coalition {core.name}"
 
 
 def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = None) -> None:

@@ -98,15 +98,15 @@ def write_backup(
     """
     home, config = Home(home.path), read_config(home.config)
     if not home.places():
-        raise ConfigError(f"{home.path} belongs to no coalition yet, so there is nothing to back up")
+        raise ConfigError(f"{home.path} doesn't belong to any coalition yet, so there is nothing to back up.")
     for place in home.places():
         if not place.coalition.exists():
             raise ConfigError(
-                f"{place.coalition} is missing, and a node from this backup would forget that coalition's rules: run"
-                " `comity node doctor`"
+                f"{place.coalition} is missing, so a node restored from this backup would lose that"
+                " coalition's rules. To diagnose the problem, run `comity node doctor`."
             )
     if target.exists() and not force:
-        raise ConfigError(f"{target}: this file exists already; --force overwrites it")
+        raise ConfigError(f"{target} already exists. Use --force to overwrite it.")
     if target.exists():
         _require_readable_coalitions(home, target)
     require_no_device(target)
@@ -120,7 +120,7 @@ def write_backup(
         for name, database in _databases(home, config):
             told("copying the store")
             snapshot(database, folder / name)
-            told("checking the copy")
+            told("verifying the copy")
             require_sound(folder / name)
         told("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
@@ -150,7 +150,8 @@ def _require_readable_coalitions(home: Home, target: Path) -> None:
             read_coalition(place.coalition)
         except ConfigError as exc:
             raise ConfigError(
-                f"{target} is not replaced, because a coalition file is damaged: {exc}"
+                f"The existing backup {target} was not overwritten, because a coalition file is corrupted:"
+                f" {exc}"
             ) from exc
 
 
@@ -194,7 +195,9 @@ def _entry(path: Path) -> FileEntry:
 def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> None:
     listing = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
     if len(listing) > MANIFEST_BYTES_MAX:
-        raise ConfigError(f"{len(paths)} files are too many for a backup: move old indexes out of subjects/")
+        raise ConfigError(
+            f"Too many files to back up ({len(paths)}). Move old indexes out of the subjects/ directory."
+        )
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
     with os.fdopen(descriptor, "wb") as out:
         with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
@@ -232,11 +235,12 @@ def unpack_backup(source: Path, home: Home, told: OnStage = lambda _: None) -> M
                 _unpack(source, archive, manifest, home)
         except (tarfile.TarError, ValueError, OverflowError, MemoryError) as exc:
             # For impossible numbers, `tarfile` raises Python's own errors.
-            raise ConfigError(f"{source}: this is not a backup of a node, or it was cut off: {exc}") from exc
+            raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
     config = read_config(home.config)
     if (config.member, config.node) != (manifest.member, manifest.node):
         raise ConfigError(
-            f"{source}: its settings are for {config.node}, but the backup says that it is of {manifest.node}"
+            f"The backup {source} is inconsistent. Its settings are for {config.node}, but its manifest is"
+            f" for {manifest.node}."
         )
     # The backup must not choose these paths: it could make the node write anywhere, or use a key that its author knows.
     kept = replace(
@@ -249,7 +253,7 @@ def unpack_backup(source: Path, home: Home, told: OnStage = lambda _: None) -> M
     if kept != config:
         write_config(home.config, kept, replace=True)
     for name in (name for name in manifest.files if _fate_in_backup(name) == "database"):
-        told("checking the store")
+        told("verifying the store")
         require_sound(home.path / name)
     return manifest
 
@@ -269,7 +273,7 @@ def sealing_secrets_in(source: Path) -> list[bytes]:
                     held.read(CHUNK_BYTES) for held in map(archive.extractfile, names) if held is not None
                 ]
         except (tarfile.TarError, KeyError, ValueError, OverflowError, MemoryError) as exc:
-            raise ConfigError(f"{source}: this is not a backup of a node, or it was cut off: {exc}") from exc
+            raise ConfigError(f"{source} is not a node backup, or is truncated: {exc}") from exc
 
 
 def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarFile) -> Manifest:
@@ -278,23 +282,26 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
         archive.extractfile(first) if first is not None and first.isreg() and first.name == MANIFEST else None
     )
     if first is None or held is None or first.size > MANIFEST_BYTES_MAX:
-        raise ConfigError(f"{source}: this is not a backup of a node; `comity node backup` makes one")
+        raise ConfigError(f"{source} is not a node backup. Specify a file created by `comity node backup`.")
     try:
         manifest = msgspec.json.decode(held.read(), type=Manifest)
     except msgspec.MsgspecError as exc:
-        raise ConfigError(f"{source}: this version cannot read this as a backup: {exc}") from exc
+        raise ConfigError(f"This version of Comity can't read {source} as a backup: {exc}") from exc
     if manifest.comity_backup != FORMAT:
         raise ConfigError(
-            f"{source}: this backup has format {manifest.comity_backup}, made by Comity {manifest.version}; this "
-            f"version reads format {FORMAT}"
+            f"{source} uses backup format {manifest.comity_backup} and was created by Comity"
+            f" {manifest.version}. This version of Comity supports only format {FORMAT}."
         )
     if "node.toml" not in manifest.files:
-        raise ConfigError(f"{source}: this is not a backup of a node: it has {len(manifest.files)} files")
+        raise ConfigError(
+            f"{source} is not a node backup. None of its {len(manifest.files)} files is node.toml."
+        )
     for name, entry in manifest.files.items():
         backup = _fate_in_backup(name)
         if backup == "left out" or (backup == "copied" and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
-                f"{source}: this is not a backup of a node: it has a file {name!r:.80} of {entry.bytes} bytes"
+                f"{source} is not a valid node backup. It contains an unexpected or oversized file,"
+                f" {name!r:.80} ({entry.bytes} bytes)."
             )
     return manifest
 
@@ -305,7 +312,7 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: Ho
         entry = missing.pop(header.name, None)
         held = archive.extractfile(header) if header.isreg() and not header.issparse() else None
         if entry is None or held is None or header.size != entry.bytes:
-            raise ConfigError(f"{source}: {header.name!r:.80} differs from the list of files in the backup")
+            raise ConfigError(f"{source}: {header.name!r:.80} doesn't match the backup's manifest")
         path = home.path / header.name
         digest = hashlib.sha256()
         with _translated(path, "written"):
@@ -319,9 +326,9 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: Ho
                 out.flush()
                 os.fsync(descriptor)
         if digest.hexdigest() != entry.sha256:
-            raise ConfigError(f"{source}: {header.name} was changed since the backup was made")
+            raise ConfigError(f"{source}: {header.name} was modified after the backup was created")
     if missing:
-        raise ConfigError(f"{source}: the backup lacks {min(missing)}")
+        raise ConfigError(f"{source}: {min(missing)} is missing from the backup")
 
 
 @contextmanager
@@ -333,7 +340,7 @@ def restoring(target: Home) -> Generator[Home, None, None]:
     """
     if target.path.exists() and (not target.path.is_dir() or not target.is_free()):
         raise ConfigError(
-            f"{target.path}: this folder exists already and is not empty; rename it, or restore into a new folder"
+            f"{target.path} already exists and is not empty. Rename it, or restore into a new directory."
         )
     target.require_short()
     # The user of a service owns its empty directory, but cannot write beside it. It may also be a mount point.
@@ -374,4 +381,6 @@ def _translated(path: Path, doing: str) -> Generator[None, None, None]:
     try:
         yield
     except OSError as exc:
-        raise ConfigError(f"{path}: cannot be {doing}: {exc.strerror or exc}") from exc
+        raise ConfigError(
+            f"{path} could not be {'created' if doing == 'made' else doing}: {exc.strerror or exc}"
+        ) from exc

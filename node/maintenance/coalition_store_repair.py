@@ -152,7 +152,7 @@ def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
     started = source.core.holdings.get(version.start, Start)
     twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
     if not twins:
-        raise Refused("start_unknown", f"the work on {version.asset} has no start there")
+        raise Refused("start_unknown", f"That coalition has no start record for {version.asset}.")
     return twins[-1].id.hex()
 
 

@@ -25,7 +25,7 @@ from comity.node.home.worker_certificates import hosts_in, load_into, server_cer
 from comity.node.signing.known_names import names_of_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.toml_document import TomlDocument
+from comity.protocol.writing.toml_document import TomlDocument, nearest
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def check_home(home: Home) -> CheckedHome:
     warnings = (*_worker_warnings(home, config, document), *_login_warnings(home, config, document))
     folder = config.store_path(home.path).parent
     if not folder.is_dir():
-        raise document.error(("store",), f"there is no folder {folder}")
+        raise document.error(("store",), f"the directory {folder} does not exist")
     _compare_card(home, config, document)
     if not home.coalitions():
         return CheckedHome(config, None, warnings)
@@ -82,17 +82,17 @@ def check_home(home: Home) -> CheckedHome:
 
 
 def _require_files(home: Home) -> None:
-    remedies = {home.config: "`comity node init` creates a node directory"}
+    remedies = {home.config: "To create a node directory, run `comity node init`."}
     for name in (NODE_KEY, TRANSPORT_KEY):
-        remedies[home.key(name)] = "`comity key lost node` gives the node a new one"
+        remedies[home.key(name)] = "To generate a new key for the node, run `comity key lost node`."
     for path, remedy in remedies.items():
         if not path.exists():
-            raise ConfigError(f"{path}: this file does not exist: {remedy}")
+            raise ConfigError(f"{path} does not exist. {remedy}")
     for role in ROLES:
         if not home.token(role).exists():
             raise ConfigError(
-                f"{home.token(role)}: this file does not exist. The node makes it when it starts: if it runs, stop it "
-                "first"
+                f"{home.token(role)} does not exist. The node creates this file at startup, so start the"
+                " node, or restart it if it is running."
             )
 
 
@@ -104,7 +104,9 @@ def _compare_card(home: Home, config: Config, document: TomlDocument) -> None:
     card = read_card(home.card)
     for key, setting, on_card in (("member", config.member, card.member), ("node", config.node, card.node)):
         if setting != on_card:
-            raise document.error((key,), f"{setting} is not on the card beside it; did you mean {on_card}?")
+            raise document.error(
+                (key,), f"{setting} doesn't match the node's card.toml; did you mean {on_card}?"
+            )
 
 
 def _compare_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
@@ -112,13 +114,13 @@ def _compare_members(files: Sequence[CoalitionFile], config: Config, document: T
     newest = (file.epochs[-1] if file.epochs else file.draft for file in files)
     members = [member.id for epoch in newest if epoch is not None for member in epoch_of(epoch).members]
     if config.member not in members:
-        raise document.unknown_value(("member",), "member of the coalition is", config.member, members)
+        raise document.unknown_value(("member",), "coalition member", config.member, members)
     for peer in config.peers:
         key = ("peers", peer)
         if peer == config.node:
-            raise document.error(key, "this is the node itself, which needs no address of its own")
+            raise document.error(key, "this is the node's own ID. List only other nodes under [peers].")
         if member_of(peer) not in members:
-            raise document.unknown_value(key, "member of the coalition is", member_of(peer), members)
+            raise document.unknown_value(key, "coalition member", member_of(peer), members)
 
 
 def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tuple[str, ...]:
@@ -158,7 +160,7 @@ def _peer_warnings(files: Sequence[CoalitionFile], document: TomlDocument) -> li
     """Warn of peers that the coalition file does not list: they are misspelt, or certified after it was written."""
     listed = [node.node for file in files for entry in file.members for node in entry.nodes]
     return [
-        str(document.unknown_value(("peers", peer), "node in coalition.toml is", peer, listed))
+        str(document.error(("peers", peer), f"this peer is not in coalition.toml; {nearest(peer, listed)}"))
         for peer in document.values.get("peers", {})
         if peer not in listed
     ]

@@ -72,7 +72,10 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
         merged += [replace(cause, about=f"in {names[place]}") for cause in _why_out(place, problem, clock)]
     for place, belonging in coalitions.items():
         if belonging.part == "left" and belonging not in parts and not place.left.exists():
-            text = "this organization is not a member in the coalition's newest epoch. If that is right, confirm it"
+            text = (
+                "This organization is not a member in the coalition's latest epoch. If that is expected,"
+                " confirm it by running:"
+            )
             leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
             merged.append(warning("membership", text, leave, about=f"in {names[place]}"))
     return sorted(dict.fromkeys(merged), key=lambda finding: CHECKS.index(finding.check))
@@ -84,7 +87,10 @@ def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     checks = (doctor_home.settings, doctor_home.keys, *doctor_home.CHECKS_OF_COALITION, doctor_machine.store)
     findings = [finding for check in checks for finding in check(examined)]
     reasons = [f for f in findings if f.check in _OF_ONE_OUT and f.verdict == "wrong"]
-    text = f"it is out, and the steps that it covers wait: {problem}. Fix that, and restart the node"
+    text = (
+        "The coalition is unavailable, so the steps that it governs will wait until you fix the problem and"
+        f" restart the node: {problem}"
+    )
     return [wrong("coalition", text), *reasons]
 
 
@@ -94,7 +100,10 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
     if not examined.entered:
         return [
             *findings,
-            *(not_tried(name, "it needs a node directory that this user can read") for name in CHECKS[1:]),
+            *(
+                not_tried(name, "Requires a node directory that the current user can read.")
+                for name in CHECKS[1:]
+            ),
         ]
     checks: tuple[Check, ...] = (
         # The other checks depend on whether the node runs.

@@ -109,7 +109,7 @@ class Examination:
     def start(self) -> str:
         """The command that starts the node. A node that runs has to end first."""
         start = f"comity node start --home {self.home.word}"
-        return f"stop the node, then: {start}" if self.runs or self.is_up else start
+        return f"stop the node, then run: {start}" if self.runs or self.is_up else start
 
     @property
     def join(self) -> str:

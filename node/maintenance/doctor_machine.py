@@ -32,7 +32,7 @@ YAMUX_MEASURED: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
 """The values that the benchmarks set. Other values change how connections send, and their effect is unknown."""
 _PINNED: Final = re.compile(r"([A-Za-z0-9_.-]+)(?:\[[^\]]*\])?\s*([^;]*)(?:;\s*extra == .([a-z]+).)?")
 _DECLINED: Final = "clock"
-_MISSING: Final = "it is not installed. Install it from Comity's source folder"
+_MISSING: Final = "The package is not installed. Install it from Comity's source directory."
 
 
 def clock(examined: Examination) -> list[DoctorFinding]:
@@ -41,24 +41,40 @@ def clock(examined: Examination) -> list[DoctorFinding]:
     set_it = "timedatectl set-ntp true"
     file = examined.file
     if file is not None and now < (started := epoch_of(file.epochs[0]).started) - ASK_AHEAD_S:
-        text = f"it is {date_of(now)} here, before epoch 0 was signed ({date_of(started)})"
+        text = (
+            f"This machine's clock reads {date_of(now)}, which is before epoch 0 was signed"
+            f" ({date_of(started)})."
+        )
         return [wrong("clock", text, set_it)]
     if not examined.runs:
-        text = f"it is {date_of(now)}; only a running node can tell whether the members' clocks agree"
+        text = (
+            f"The current time is {date_of(now)}. Comparing it with other members' clocks requires a running"
+            " node."
+        )
         return [ok("clock", text)]
     # The node looked at its clock at some moment while it was asked.
     before, after = examined.asked or (now, now)
     node_time = int(examined.answers["status"]["now"])
     apart = node_time - min(max(node_time, before), after)
     if abs(apart) > CLOCKS_APART_S:
-        return [wrong("clock", f"the node's clock is {apart} s from this one", set_it)]
+        return [
+            wrong("clock", f"The node's clock differs from this machine's clock by {apart} seconds.", set_it)
+        ]
     votes = (vote for row in examined.answers.get("waiting", ()) for vote in row["votes"].items())
     off = sorted({member for member, vote in votes if vote == _DECLINED})
     if off:
-        text = f"{', '.join(off)} gave no vote, because this clock or theirs is wrong"
+        text = (
+            f"{', '.join(off)} declined to vote because either their clock or this machine's clock is wrong."
+        )
         return [warning("clock", text, set_it)]
     # The node's answers do not include declined votes on intents that were decided anyway.
-    return [ok("clock", f"it is {date_of(now)}, and nothing that waits here was declined because of it")]
+    return [
+        ok(
+            "clock",
+            f"The current time is {date_of(now)}. No member has declined to vote on a waiting step because"
+            " of clock skew.",
+        )
+    ]
 
 
 def packages(_: Examination) -> Iterator[DoctorFinding]:
@@ -68,7 +84,7 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
     for name, pinned in _required_packages():
         installed = _version(name)
         if installed is None and name == "libp2p":
-            text = f"the node reaches no other member: {_MISSING}"
+            text = f"The node can't connect to other members without this package. {_MISSING}"
             problems.append(warning("packages", text, mended, about=name))
         elif (name, installed) == ("joserfc", None):
             # The check of the settings asks for it, if they name a login provider.
@@ -76,14 +92,18 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
         elif installed is None:
             problems.append(wrong("packages", _MISSING, mended, about=name))
         elif pinned and installed != pinned:
-            text = f"{installed} is installed, but Comity needs {pinned}"
+            text = f"Version {installed} is installed, but Comity requires {pinned}."
             problems.append(wrong("packages", text, mended, about=name))
     problem = engine_problem(_version("cedarpy") or "none")
     if problem is not None:
         problems.append(wrong("packages", str(problem), mended, about="cedarpy"))
     yield from problems
     if not problems:
-        yield ok("packages", f"comity {_version('comity')} with libp2p {_version('libp2p')}, as pinned")
+        yield ok(
+            "packages",
+            f"comity {_version('comity')} and libp2p {_version('libp2p')} are installed, and all pinned"
+            " versions match.",
+        )
 
 
 def _required_packages() -> Iterator[tuple[str, str]]:
@@ -107,9 +127,16 @@ def environment(examined: Examination) -> list[DoctorFinding]:
     yamux = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
     strange = sorted(name for name, value in yamux.items() if YAMUX_MEASURED.get(name) != value)
     if strange:
-        text = f"{', '.join(strange)} is set here: it changes how a node's connections send, with unknown effects"
+        text = (
+            "These environment variables change how the node sends network traffic, with untested effects:"
+            f" {', '.join(strange)}"
+        )
         return [warning("environment", text, f"unset {' '.join(strange)}")]
-    text = "only known values are set" if yamux else "nothing here changes how connections send"
+    text = (
+        "The network tuning variables are set only to tested values."
+        if yamux
+        else "No environment variables affect how the node sends network traffic."
+    )
     return [ok("environment", text)]
 
 
@@ -117,8 +144,8 @@ def check_service_unit(examined: Examination, units: Path = SYSTEM_UNITS) -> Ite
     """Warn if systemd reads its unit from the node directory."""
     for unit in find_linked_units(examined.home, units):
         text = (
-            f"{unit} links into the node directory, so the node's user can edit the unit and become root."
-            " Review the file, and then replace the link with a copy"
+            f"{unit} is a symlink into the node directory, so the node's user could edit the unit to gain"
+            " root access. Review the file, then replace the symlink with a copy."
         )
         copy = f"sudo install -m 0644 {word(unit.resolve())} {word(unit)}"
         yield warning("home", text, f"{copy} && sudo systemctl reenable {word(unit.name)}", about=unit.name)
@@ -127,15 +154,18 @@ def check_service_unit(examined: Examination, units: Path = SYSTEM_UNITS) -> Ite
 def port(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the node has its ports, or could have them."""
     if examined.config is None:
-        yield not_tried("port", "it needs valid settings")
+        yield not_tried("port", "Requires valid settings.")
         return
-    listen, dials_out = examined.config.listen, "the node opens no port for other nodes, and only dials out"
+    listen, dials_out = (
+        examined.config.listen,
+        "The node opens no port for other nodes and makes only outbound connections.",
+    )
     if examined.is_up and not examined.runs:
-        yield not_tried("port", "the node runs, and does not answer")
+        yield not_tried("port", "The node is running but not responding.")
         return
     if examined.runs:
         listens = ", ".join(examined.answers["status"]["listens"]) or listen
-        yield ok("port", f"the node listens on {listens}" if listens else dials_out)
+        yield ok("port", f"The node is listening on {listens}." if listens else dials_out)
         return
     _, _, host, _, number = (listen or "////0").split("/")
     problems = [*port_problem("port", "`listen`", host, int(number))]
@@ -148,17 +178,22 @@ def port(examined: Examination) -> Iterator[DoctorFinding]:
     if problems:
         yield from problems
     elif number == "0":
-        changes = "it changes at every start, so this node has to connect to the others"
+        changes = (
+            "The port changes on every start, so this node must initiate connections to the other nodes."
+        )
         yield ok("port", changes if listen else dials_out)
     else:
-        yield ok("port", f"{listen} is free")
+        yield ok("port", f"{listen} is available.")
 
 
 def port_problem(check: str, key: str, host: str, number: int, about: str = "") -> Iterator[DoctorFinding]:
     """Yield a finding if the node could not listen at the address of a setting."""
     problem = bind_problem(host, number) if number else None
     if problem is not None:
-        text = f"port {number} of {host}: {problem}. Free the port, or change {key} in node.toml"
+        text = (
+            f"Can't listen on port {number} of {host} ({problem}). Free the port, or change {key} in"
+            " node.toml."
+        )
         yield wrong(check, text, f"ss -ltnp 'sport = :{number}'", about)
 
 
@@ -168,9 +203,11 @@ def disk(examined: Examination) -> list[DoctorFinding]:
         free = shutil.disk_usage(place).free
     except OSError as exc:
         return [wrong("disk", f"{place}: {exc.strerror or exc}", f"df {word(place)}")]
-    text = f"{free // 1_048_576} MiB are free on the store's disk"
+    text = f"The disk that contains the store has {free // 1_048_576} MiB free."
     if free < FREE_BYTES_MIN:
-        return [wrong("disk", f"{text}: a node that cannot write stops", f"df {word(place)}")]
+        return [
+            wrong("disk", f"{text} The node will stop if it can't write to the store.", f"df {word(place)}")
+        ]
     if free < FREE_BYTES_WARN:
         return [warning("disk", text, f"df {word(place)}")]
     return [ok("disk", text)]
@@ -180,13 +217,13 @@ def store(examined: Examination) -> list[DoctorFinding]:
     """Check that the store's file is private, is a store, and has a schema that this release reads."""
     path = examined.store
     if path is None:
-        return [not_tried("store", "it needs valid settings")]
+        return [not_tried("store", "Requires valid settings.")]
     if examined.runs or examined.is_up:
-        return [ok("store", "the node has it open")]
+        return [ok("store", "The store is in use by the running node.")]
     if not path.exists():
-        return [ok("store", "the node creates it at its first start")]
+        return [ok("store", "The store will be created when the node first starts.")]
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
-        return [wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")]
+        return [wrong("store", f"{path} is accessible to other users.", f"chmod 600 {word(path)}")]
     return [_schema_finding(path)]
 
 
@@ -199,23 +236,33 @@ def _schema_finding(path: Path) -> DoctorFinding:
         facts = _facts(path)
     except sqlite3.Error as exc:
         problem = (
-            f"{path}: {exc}. If you have a backup, use `comity node restore` (docs/recovery.md#restore)."
-            " Only if you have none, move the store away with the command below: the node"
-            " then starts with an empty store, and records that no partner holds are lost"
+            f"Can't read {path} ({exc}). If you have a backup, restore it with `comity node restore` (see"
+            " docs/recovery.md#restore). Only if you have no backup, move the store aside with the command"
+            " below. The node will then start with an empty store, and any records that no partner has a"
+            " copy of will be lost."
         )
         return wrong("store", problem, f"mv {word(path)} {word(f'{path}.damaged')}")
     if not facts and unfinished:
-        return not_tried("store", "it was not closed, and the next start finishes what was written")
+        return not_tried(
+            "store",
+            "The store was not closed cleanly. The node will recover the pending writes when it next starts.",
+        )
     if not facts:
-        return wrong("store", f"{path} is not a store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
+        return wrong("store", f"{path} is not a Comity store.", f"mv {word(path)} {word(f'{path}.other')}")
     schema = str(facts.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
-        problem = f"it has schema {schema}, and this version of Comity reads 1 to {SCHEMA}"
-        problem += ". Install a newer one from Comity's source folder"
+        problem = (
+            f"The store uses schema {schema}, but this version of Comity supports only schemas 1 to {SCHEMA}."
+        )
+        problem += " Install a newer version from Comity's source directory."
         return wrong("store", problem, "pip install --upgrade '/path/to/comity[node]'")
-    ended = "it was not closed, and the next start finishes that" if unfinished else "it was closed"
-    older = "" if schema == str(SCHEMA) else f"; the next start upgrades it to schema {SCHEMA}"
-    return ok("store", f"schema {schema}, {path.stat().st_size // 1_024} KiB; {ended}{older}")
+    ended = (
+        "was not closed cleanly and will be recovered when the node next starts"
+        if unfinished
+        else "was closed cleanly"
+    )
+    older = "" if schema == str(SCHEMA) else f" The node will upgrade it to schema {SCHEMA} at startup."
+    return ok("store", f"The store (schema {schema}, {path.stat().st_size // 1_024} KiB) {ended}.{older}")
 
 
 def _facts(path: Path) -> dict[str, Any]:

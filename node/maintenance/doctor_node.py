@@ -40,8 +40,8 @@ _ROUTES: Final[dict[str, Callable[[NodeClient], Any]]] = {
     "waiting": NodeClient.waiting,
     "owner_policies": NodeClient.owner_policies,
 }
-_DOWN: Final = "it needs a running node"
-_SILENT: Final = "the node runs, and does not answer"
+_DOWN: Final = "Requires a running node."
+_SILENT: Final = "The node is running but not responding."
 
 
 def _client(examined: Examination) -> NodeClient:
@@ -64,8 +64,13 @@ def answering(examined: Examination) -> list[DoctorFinding]:
     except NodeStartingError as exc:
         return [warning("node", exc.message, "comity node status --until quorum")]
     except NodeNotRunningError:
-        left = "; its next start removes the old socket" if examined.home.socket.exists() else ""
-        text = f"no node runs here{left}. If it is a service or a container, start that. Otherwise run this"
+        left = (
+            " (its stale socket will be removed at the next start)" if examined.home.socket.exists() else ""
+        )
+        text = (
+            f"The node is not running{left}. If it is managed as a service or container, start it that way."
+            " Otherwise, run:"
+        )
         return [warning("node", text, examined.start)]
     except NodeError as exc:
         examined.is_up = True
@@ -74,50 +79,78 @@ def answering(examined: Examination) -> list[DoctorFinding]:
         return [wrong("node", exc, examined.start)]
     status = examined.answers["status"]
     if answered - began > SLOW_S:
-        what = f"it took {answered - began} s to answer, because it or this machine is busy"
+        what = (
+            f"The node took {answered - began} seconds to respond. Either the node or this machine is under"
+            " heavy load."
+        )
         return [warning("node", what, "uptime")]
     if not status["governance_complete"]:
-        what = "it runs, but the coalition's taxonomy or policies have not arrived, so it cannot vote"
+        what = (
+            "The node is running, but it can't vote until it has received the coalition's taxonomy and"
+            " policies."
+        )
         return [warning("node", what, "comity node status --until quorum")]
     if (own_log := status.get("log")) and own_log["set_back"]:
-        return [warning("node", "it runs, and does not vote")]
+        return [warning("node", "The node is running but not voting.")]
     if not status["votes"]:
-        what = "it runs, and does not vote yet: it reads the records of other members first"
+        what = (
+            "The node is running. It will start voting once it has caught up on the other members' records."
+        )
         return [warning("node", what, "comity node status --until quorum")]
-    return [ok("node", f"it has run since {date_of(status['started'])}, and votes")]
+    return [ok("node", f"The node has been running since {date_of(status['started'])} and is voting.")]
 
 
 def epoch(examined: Examination) -> list[DoctorFinding]:
     """Check that the coalition file has the epoch that the node decides by."""
     file = examined.file
     if file is None or file.coalition is None:
-        return [not_tried("epoch", "it needs a founded coalition")]
+        return [not_tried("epoch", "Requires an established coalition.")]
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
     if examined.runs:
         status = examined.answers["status"]
         held, held_id = int(status["epoch"]), str(examined.answers["coalition"]["epoch_id"])
         if status["coalition"] != file.coalition.hex():
-            return [wrong("epoch", "the node and the file belong to different coalitions", examined.join)]
+            return [
+                wrong(
+                    "epoch",
+                    "The running node and the coalition file belong to different coalitions.",
+                    examined.join,
+                )
+            ]
     elif examined.is_up:
         return [not_tried("epoch", _SILENT)]
     else:
         path = examined.store
         stored = newest_epoch(path, file.coalition) if path is not None and path.exists() else None
         if stored is None:
-            return [not_tried("epoch", "the store holds none yet, or cannot be read")]
+            return [not_tried("epoch", "The store contains no epoch yet, or can't be read.")]
         held, held_id = stored[0], stored[1].hex()
     if held == number and held_id != newest.id.hex():
-        text = f"file and node know two different epochs {number}: one of them was tampered with"
+        text = (
+            f"The coalition file and the node have different versions of epoch {number}. One of them has"
+            " been tampered with."
+        )
         return [wrong("epoch", text, "comity coalition show --full")]
     if held < number:
-        text = f"the file is at epoch {number}, the node at {held}: it takes the newer one when it starts"
+        text = (
+            f"The coalition file is at epoch {number}, but the node is at epoch {held}. The node will load"
+            " the newer epoch when it next starts."
+        )
         return [warning("epoch", text, examined.start)]
     if held > number:
-        text = f"the node is at epoch {held}, the file at {number}: the node writes the file within a minute"
+        text = (
+            f"The node is at epoch {held}, but the coalition file is at epoch {number}. The node will update"
+            " the file within a minute"
+        )
         command = "" if examined.runs else examined.start
-        return [warning("epoch", text if examined.runs else f"{text} of its start", command)]
-    return [ok("epoch", f"file and {'node' if examined.runs else 'store'} are at epoch {number}")]
+        return [warning("epoch", f"{text}." if examined.runs else f"{text} of starting.", command)]
+    return [
+        ok(
+            "epoch",
+            f"The coalition file and the {'node' if examined.runs else 'store'} are both at epoch {number}.",
+        )
+    ]
 
 
 def peers(examined: Examination) -> Iterator[DoctorFinding]:
@@ -141,12 +174,16 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("peer", member["problem"], command, about=name)
             continue
         if member["connected"]:
-            through = f", through the relay {member['relay']}" if member.get("relay") else ""
-            yield ok("peer", f"reachable since {date_of(since)}{through}", name)
+            through = f" through the relay {member['relay']}" if member.get("relay") else ""
+            yield ok("peer", f"Reachable{through} since {date_of(since)}.", name)
             continue
-        when = f"unreachable since {date_of(since)}" if since else "unreachable since this node started"
+        when = f"Unreachable since {date_of(since)}." if since else "Unreachable since this node started."
         dialled = [] if member.get("dials_out") else addresses.get(name, [])
-        where = f"; its address is {', '.join(dialled)}" if dialled else "; it only dials out"
+        where = (
+            f" Its address is {', '.join(dialled)}."
+            if dialled
+            else " Its node makes only outbound connections."
+        )
         yield warning("peer", when + where, "comity node status", about=name)
     status = examined.answers["status"]
     # If a decision needs every member anyway, a single relay adds no risk.
@@ -163,20 +200,22 @@ def quorum(examined: Examination) -> list[DoctorFinding]:
         return [not_tried("quorum", _DOWN)]
     status = examined.answers["status"]
     counted = (
-        f"{status['reachable']} of {len(status['members'])} members reachable;"
-        f" votes that decide: {status['quorum']}"
+        f"Reachable members: {status['reachable']} of {len(status['members'])}. Votes required for a"
+        f" decision: {status['quorum']}."
     )
     if status["quorum_reachable"]:
         return [ok("quorum", counted)]
     if status.get("undecidable"):
-        apart = f"{counted}: nothing can be decided. No decision is possible: {status['undecidable']}"
+        apart = f"{counted} No decisions can be made: {status['undecidable']}"
         return [wrong("quorum", apart, "comity node status --until quorum")]
     if not any(member["self"] for member in status["members"]):
-        return [not_tried("quorum", "this organization is not a member, and takes part in no decision")]
-    text = f"{counted}: nothing can be decided"
+        return [
+            not_tried("quorum", "This organization is not a member, so it doesn't take part in decisions.")
+        ]
+    text = f"{counted} No decisions can be made"
     if status["reachable"] >= status["quorum"]:
-        text += ", because the votes of some members do not count"
-    return [wrong("quorum", text, "comity node status --until quorum")]
+        text += ", because some members' votes are not valid"
+    return [wrong("quorum", f"{text}.", "comity node status --until quorum")]
 
 
 def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
@@ -185,19 +224,25 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
     path, key = examined.store, examined.keys.get(NODE_KEY)
     if log["set_back"] if log else not examined.is_up and path and key and is_set_back(path, key_id(key)):
         text = (
-            "the disk was set back, or the store was changed. The node signs nothing until it has a new key"
+            "The disk was reverted to an earlier state, or the store was modified. The node won't sign"
+            " anything until it has a new key."
         )
         yield wrong(
-            "log", text, f"stop the node, then: {examined.renew}" if examined.is_up else examined.renew
+            "log", text, f"stop the node, then run: {examined.renew}" if examined.is_up else examined.renew
         )
         return
     if not log:
-        yield not_tried("log", "the node reports no log" if examined.runs else _DOWN)
+        yield not_tried("log", "The node did not report the status of its log." if examined.runs else _DOWN)
         return
     text = log["summary"]
     if not log["witnesses"]:
-        helps = "keep each report for `comity verify --after`, or name a witness under [witness] in node.toml"
-        yield ok("log", f"{text}. To show that no record was removed, {helps}")
+        helps = (
+            "keep each audit report for use with `comity verify --after`, or add a witness under [witness]"
+            " in node.toml"
+        )
+        yield ok(
+            "log", f"{text.removesuffix('.')}. To be able to prove that no records were removed, {helps}."
+        )
     elif 0 < log["unwitnessed_since"] < examined.clock.now() - UNWITNESSED_S_MAX:
         yield warning("log", text, "comity node status")
     else:
@@ -205,7 +250,7 @@ def witnessed(examined: Examination) -> Iterator[DoctorFinding]:
     for witness in log["witnesses"]:
         if witness["problem"]:
             text = (
-                f"this witness has cosigned {witness['size']} of {log['size']} records: {witness['problem']}"
+                f"This witness has cosigned {witness['size']} of {log['size']} records: {witness['problem']}"
             )
             yield warning("log", text, "comity node status --json", about=witness["witness"])
 
@@ -224,7 +269,10 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         newest[row["subject"], row["subject_kind"], _realm(row)] = row
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
-        text = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
+        text = (
+            "Some credentials use authority classes that are not in the active taxonomy:"
+            f" {', '.join(unknown)}. Requests that depend on these classes will be refused."
+        )
         yield warning("credentials", text, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
     # (node/facts/automation_credentials.py).
@@ -234,12 +282,15 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
     if any(problem["check"] == "credentials" and problem["verdict"] == "wrong" for problem in problems):
         return
     if not any(row in held for row in for_production or automation):
-        where = " in production" if for_production else ""
+        where = " for production" if for_production else ""
         command = "comity credential issue --kind automation --node-key --subject SUBJECT --class CLASS"
-        text = f"there is none for automation{where}: runs without a launch ticket cannot be decided"
+        text = (
+            f"There is no active automation credential{where}, so runs without a launch ticket can't get a"
+            " decision."
+        )
         yield warning("credentials", text, command)
     elif not unknown:
-        yield ok("credentials", f"{len(newest)} in force, none of which needs renewal")
+        yield ok("credentials", f"Active credentials: {len(newest)}. None are due for renewal.")
 
 
 def _realm(credential: Any) -> str:
@@ -257,21 +308,26 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
     publish = "comity owner-policy publish --consent CONSENT"
     own = next((row for row in examined.answers["owner_policies"] if row["member"] == member), None)
     if own is None:
-        yield ok("owner_policy", "there is none: this organization is asked by its vote each time")
+        yield ok(
+            "owner_policy",
+            "No owner policy is published, so this organization's consent is requested through its vote"
+            " each time.",
+        )
         return
     if own["classes_unknown"]:
         text = (
-            f"it names {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
+            "The owner policy lists data classes that no active policy assigns to any asset:"
+            f" {', '.join(own['classes_unknown'])}"
         )
         yield warning("owner_policy", text, publish)
     else:
-        yield ok("owner_policy", "every class that it consents for exists")
+        yield ok("owner_policy", "All data classes listed in the owner policy exist.")
 
 
 def ends(examined: Examination) -> list[DoctorFinding]:
     """The node's health replaces this finding if an offer, a waiver, an agreement or a code review ends."""
     return [
-        ok("ends", "no offer, waiver, agreement or review needs renewal")
+        ok("ends", "No offers, waivers, agreements, or code reviews are due for renewal.")
         if examined.runs
         else not_tried("ends", _DOWN)
     ]
@@ -290,14 +346,15 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
         versions = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
         yield not_tried(
-            "policies", f"the assets that were written under an earlier policy are not known: {exc}"
+            "policies", f"Can't check for assets that were written under an earlier policy: {exc}"
         )
         return
     for version in versions:
         if version.columns:
             text = (
-                "it was written under an earlier policy, and holds columns that the policy in force withholds: "
-                f"{', '.join(version.columns)}. Copies at partners hold them, too, until you materialize it again"
+                "This asset was written under an earlier policy and contains columns that the active policy"
+                f" withholds: {', '.join(version.columns)}. Any copies for partners also contain these"
+                " columns until you materialize the asset again."
             )
             name = word(AssetName.of_id(version.asset).path)
             command = f"dagster asset materialize -f definitions.py --select {name}"
@@ -305,9 +362,10 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("policies", text, made_by, about=version.asset)
         if version.members:
             text = (
-                f"{', '.join(version.members)} can read a copy, and the policy in force does not allow that"
+                f"{', '.join(version.members)} can read a copy of this asset, which the active policy"
+                " doesn't allow."
             )
-            yield warning("published", f"{text}: remove the copy", about=version.asset)
+            yield warning("published", f"{text} Delete the copy.", about=version.asset)
 
 
 def exports(examined: Examination) -> Iterator[DoctorFinding]:
@@ -318,20 +376,27 @@ def exports(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         listed = _client(examined).exports()
     except NodeError as exc:
-        yield not_tried("exports", f"the exports are not known: {exc}")
+        yield not_tried("exports", f"Can't list the exports: {exc}")
         return
     review = f"{listed.review} --home {examined.home.word}"
     closed = (export for export in listed.exports if export.kind != "open")
     if undecided := [export.asset for export in closed if export.is_undecided]:
-        yield warning("exports", f"not all columns are decided in {_assets(undecided)}", review)
+        yield warning("exports", f"These exports have undecided columns: {_assets(undecided)}", review)
     if listed.unclassified:
         yield warning(
-            "exports", f"these unclassified assets may be exports: {_assets(listed.unclassified)}", review
+            "exports", f"These unclassified assets may be exports: {_assets(listed.unclassified)}", review
         )
     if listed.unread:
         # Most of these are reports for the organization itself.
-        text = f"assets with personal columns that no governed step reads: {_assets(listed.unread)}"
-        yield ok("exports", f'{text}. If others get one, write data_class = "outgoing" in its entry')
+        text = (
+            "These assets contain personal columns and are not read by any governed step:"
+            f" {_assets(listed.unread)}"
+        )
+        yield ok(
+            "exports",
+            f'{text}. If any of them is sent outside your organization, set data_class = "outgoing" in its'
+            " policy entry.",
+        )
 
 
 def _assets(ids: Iterable[str]) -> str:

@@ -26,36 +26,45 @@ def page(examined: Examination) -> list[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
     config = examined.config
     if config is None:
-        return [not_tried("page", "it needs valid settings")]
+        return [not_tried("page", "Requires valid settings.")]
     if not config.page_listen:
-        return [ok("page", "the node serves no web page: `listen` under [page] is not set")]
+        return [ok("page", "The web UI is disabled, because `listen` is not set under [page].")]
     if not config.page_address:
-        return [ok("page", f"only this machine reaches it, at {config.page_listen}")]
+        return [ok("page", f"The web UI is reachable only from this machine, at {config.page_listen}.")]
     if not examined.runs:
-        return [not_tried("page", "it needs a running node")]
+        return [not_tried("page", "Requires a running node.")]
     problem = _problem(config.page_address, config.page_listen)
     if problem:
         command = f"comity config check --home {examined.home.word}"
         return [warning("page", f"{config.page_address}: {problem}", command)]
-    return [ok("page", f"browsers reach it at {config.page_address}")]
+    return [ok("page", f"The web UI is reachable at {config.page_address}")]
 
 
 def login(examined: Examination) -> list[DoctorFinding]:
     """Ask the provider that the settings name, as the page does."""
     config = examined.config
     if config is None:
-        return [not_tried("login", "it needs valid settings")]
+        return [not_tried("login", "Requires valid settings.")]
     if not config.login_issuer:
-        return [ok("login", "only links of `comity page` log in: `issuer` under [login] is not set")]
+        return [
+            ok(
+                "login",
+                "Users can log in only with links from `comity page`, because `issuer` is not set under"
+                " [login].",
+            )
+        ]
     try:
         Provider(examined.home.path, config).try_client()
     except ConfigError as exc:
         return [wrong("login", exc)]
     except ProviderError as exc:
-        return [warning("login", f"only links of `comity page` log in now: {exc}")]
+        return [warning("login", f"Users can currently log in only with links from `comity page`: {exc}")]
     else:
-        text = f"a disabled person loses the page within {config.login_recheck_s} s"
-        return [ok("login", f"{config.login_issuer} answers; {text}")]
+        text = (
+            "Users who are disabled at the provider lose access to the web UI within"
+            f" {config.login_recheck_s} seconds."
+        )
+        return [ok("login", f"The login provider {config.login_issuer} is responding. {text}")]
 
 
 def _problem(address: str, listen: str) -> str:
@@ -63,18 +72,18 @@ def _problem(address: str, listen: str) -> str:
     try:
         status, refusal = _request_page(address)
     except ssl.SSLCertVerificationError as exc:
-        return f"this machine does not trust the certificate: {exc.verify_message}"
+        return f"this machine doesn't trust the TLS certificate: {exc.verify_message}"
     except socket.gaierror:
-        return "this host name has no address here"
+        return "the hostname can't be resolved from this machine"
     except (OSError, http.client.HTTPException, ConfigError) as exc:
-        return f"nothing answers there: {exc}"
+        return f"no response: {exc}"
     if refusal.get("code") == "session_ended":
         return ""
     if refusal.get("code") == "host_wrong":
-        return f"{refusal.get('message')}. {refusal.get('hint')}"
+        return f"{str(refusal.get('message')).removesuffix('.')}. {refusal.get('hint')}"
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT):
-        return f"the proxy answers {status}: it does not reach {listen}"
-    return f"something other than this node's page answers there, with status {status}"
+        return f"the reverse proxy returned HTTP {status} because it can't reach {listen}"
+    return f"the response (HTTP {status}) did not come from this node's web UI"
 
 
 def _request_page(address: str) -> tuple[int, dict[str, Any]]:

@@ -25,16 +25,18 @@ def workers(examined: Examination) -> Iterator[DoctorFinding]:
     """Check the port for workers, its certificate, and the files of their tokens."""
     config = examined.config
     if config is None:
-        yield not_tried("workers", "it needs valid settings")
+        yield not_tried("workers", "Requires valid settings.")
         return
     if not config.workers_listen:
-        yield ok("workers", "the node serves no workers: `listen` under [workers] is not set")
+        yield ok("workers", "The worker port is disabled, because `listen` is not set under [workers].")
         return
     problems = [*_port(examined), *_certificate(examined), *_tokens(examined)]
     yield from problems
     if not problems:
         yield ok(
-            "workers", f"they reach the node at {names_of(config)[0]}, over TLS on {config.workers_listen}"
+            "workers",
+            f"Workers connect to the node at {names_of(config)[0]} over TLS (listen address:"
+            f" {config.workers_listen}).",
         )
 
 
@@ -58,20 +60,21 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         return
     ends = int(certificate.not_valid_after_utc.timestamp())
     if ends - examined.clock.now() < NOTICE_S:
-        text = f"the certificate expires on {date_of(ends)}: " + (
-            f"replace {config.workers_certificate_file}, which the node reads again within an hour"
+        text = f"The certificate expires on {date_of(ends)}. " + (
+            f"Replace {config.workers_certificate_file}. The node will reload it within an hour."
             if config.workers_certificate_file
-            else "the node renews it while it runs"
+            else "The node renews it automatically while running."
         )
         yield warning("workers", text, about="certificate")
     missing = sorted(set(config.workers_names) - hosts_in(certificate))
     if missing and (config.workers_certificate_file or examined.runs):
         text = (
-            f"the certificate is not valid for {', '.join(missing)}, so workers refuse the node by this name"
+            f"The certificate is not valid for {', '.join(missing)}, so workers that connect using that name"
+            " will reject it."
         )
         command = examined.start
         if config.workers_certificate_file:
-            text += f": replace {config.workers_certificate_file}, which the node reads again within an hour"
+            text += f" Replace {config.workers_certificate_file}. The node will reload it within an hour."
             command = f"comity config check --home {home.word}"
         yield wrong("workers", text, command, about="certificate")
 
@@ -89,15 +92,21 @@ def separation(examined: Examination) -> list[DoctorFinding]:
     This sees the processes of this machine at this moment, by the word `dagster` in their command line.
     """
     if not (PROCESSES / "self").exists():
-        return [not_tried("separation", "it needs /proc, which only Linux has")]
+        return [not_tried("separation", "Requires /proc, which is available only on Linux.")]
     owner = examined.home.path.stat().st_uid
     pids = sorted(_dagster_pids({owner, 0}))
     if not pids:
-        return [ok("separation", "no process of Dagster that is seen here can read the node's keys")]
+        return [
+            ok(
+                "separation",
+                "None of the Dagster processes visible on this machine can read the node's keys.",
+            )
+        ]
     shown = ", ".join(map(str, pids[:SHOWN_MAX]))
     text = (
-        f"Dagster runs as a user that can read the node's keys (process {shown}), and so can the code of its assets."
-        " Run it as another user, with a token of its own (docs/operate.md#run-dagster-as-a-separate-user)"
+        f"Dagster (PID {shown}) is running as a user that can read the node's keys, so your asset code can"
+        " read them too. Run Dagster as a separate user with its own worker token (see"
+        " docs/operate.md#run-dagster-as-a-separate-user)."
     )
     return [warning("separation", text, "comity worker issue NAME --asset PATTERN")]
 

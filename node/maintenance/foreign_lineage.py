@@ -34,10 +34,10 @@ def lineage_notes(hand: Hand, old: Home, organization_key: KeyName | None) -> li
     member, held, before = hand.config().member, hand.coalition(), read_coalition(old.coalition)
     if before.coalition is None or before.coalition == held.coalition:
         raise ConfigError(
-            f"{old.path}: this node belongs to the same coalition, so its lineage is here already"
+            f"{old.path} belongs to the same coalition as this node, so there is no lineage to import."
         )
     if read_config(old.config).member != member:
-        raise ConfigError(f"{old.path}: this node does not belong to {member}")
+        raise ConfigError(f"The node directory {old.path} doesn't belong to {member}.")
     author = hand.organization(organization_key, held.coalition)
     known = {_content(r): r for r in reversed(_records(old, "actuation", before.coalition, member))}
     coalition = hand.coalition_id()

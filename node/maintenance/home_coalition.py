@@ -110,7 +110,10 @@ def continued(file: CoalitionFile, learned: GovernanceRecords) -> CoalitionFile:
     epochs = learned.epochs
     for known, epoch in zip(file.epochs, epochs, strict=False):
         if known.id != epoch.id:
-            raise ConfigError(f"the node knows another epoch {known.header.number} than the coalition file")
+            raise ConfigError(
+                f"Epoch {known.header.number} on the node differs from epoch {known.header.number} in the"
+                " coalition file."
+            )
     if len(epochs) < len(file.epochs) or not epochs:
         return file
     newest = epoch_of(epochs[-1])
@@ -172,7 +175,7 @@ def _with_keys(nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]) -> 
 def _node(certificate: SignedRecord) -> NodeEntry:
     body = decode_body(certificate)
     if not isinstance(body, NodeCertificate):
-        raise ConfigError(f"record {certificate.id.hex()[:16]} is not a certificate of a node")
+        raise ConfigError(f"Record {certificate.id.hex()[:16]} is not a node certificate.")
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 

@@ -32,11 +32,11 @@ class UnsignedEpoch:
 
     def __str__(self) -> str:
         have = "has" if len(self.members) == 1 else "have"
-        return f"epoch {self.epoch} is not in force: {', '.join(self.members)} {have} not signed it"
+        return f"epoch {self.epoch} is not active yet, because {', '.join(self.members)} {have} not signed it"
 
     def refusal(self, path: Path, stays: str = "") -> VerificationError:
         """Return the error for a file that has nothing else for this home."""
-        return VerificationError("epoch_unsigned", f"{path}: {self}. Nothing changed{stays}. {self.todo}")
+        return VerificationError("epoch_unsigned", f"{path}: {self}. Nothing was changed{stays}. {self.todo}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +82,10 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> JoinResul
     require_joinable(file, card, now())
     require_successor(held, file)
     if left is not None and joined and len(file.epochs) == len(held.epochs):
-        raise left.refusal(path, f": this node stays at epoch {len(held.epochs) - 1}")
+        raise left.refusal(path, f", and this node remains at epoch {len(held.epochs) - 1}")
     merged = merged_records(held, file)
     if fingerprint is not None:
-        require_fingerprint(fingerprint, merged.roots(), f"do not join with {path}")
+        _verify_fingerprint(fingerprint, merged, path)
     # Reading the token may fail, so it comes before anything is written.
     client = hand.operator()
     same = joined and card == before and replace(merged, made=held.made) == held
@@ -128,18 +128,26 @@ def merged_records(held: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
     return CoalitionFile(file.name, file.made, file.members, (*founded, *more))
 
 
+def _verify_fingerprint(fingerprint: str, file: CoalitionFile, path: Path) -> None:
+    """Check the coalition's fingerprint, and tell the user not to join if it doesn't match."""
+    try:
+        require_fingerprint(fingerprint, file.roots(), str(path))
+    except VerificationError as exc:
+        raise VerificationError(exc.reason, f"Don't join with this file: {exc.detail}") from exc
+
+
 def _unsigned(file: CoalitionFile, path: Path, hand: Hand, member: str) -> UnsignedEpoch | None:
     missing = draft_unsigned(file)
     if file.draft is None or not missing:
         return None
     steps: list[str] = []
     if member in missing:
-        steps.append(f"comity coalition sign {word(path)} --home {hand.home.word}")
+        steps.append(f"run `comity coalition sign {word(path)} --home {hand.home.word}`")
     others = [name for name in missing if name != member]
     if others:
-        steps.append(f"send {path} to {', '.join(others)}, to sign with comity coalition sign")
-    steps.append(f"comity coalition join {word(path)} --home {hand.home.word}")
-    return UnsignedEpoch(file.draft.header.number, missing, f"Next: {'; then '.join(steps)}")
+        steps.append(f"send {path} to {', '.join(others)} to sign with `comity coalition sign`")
+    steps.append(f"run `comity coalition join {word(path)} --home {hand.home.word}`")
+    return UnsignedEpoch(file.draft.header.number, missing, f"Next, {', then '.join(steps)}.")
 
 
 def _tell_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:

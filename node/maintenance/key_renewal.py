@@ -232,13 +232,15 @@ def author_in(signer: Author, hand: Hand, named: KeyName | None) -> Author:
         author = hand.organization(None, file.coalition)
     if not keys:
         raise ConfigError(
-            f"{author.member} is not a member in epoch {len(file.epochs) - 1}, so its signatures do not count. To come "
-            "back, send this node's card to a member, which runs: comity coalition admit CARD"
+            f"{author.member} is not a member in epoch {len(file.epochs) - 1}, so its signatures are not"
+            " valid. To rejoin, send this node's card to an existing member and ask them to run:",
+            command="comity coalition admit CARD",
         )
     if author.signer.public not in keys:
         raise ConfigError(
-            f"the newest epoch of {file.name} has another key for {author.member} than this one: name the right "
-            "one with --organization-key. If you are replacing the key, add the new one in each coalition first"
+            f"The latest epoch of {file.name} doesn't list this key for {author.member}. Specify the correct"
+            " key with --organization-key. If you are replacing the key, first add the new key in every"
+            " coalition."
         )
     return author
 
@@ -373,8 +375,8 @@ def _chosen_by_id(void: Sequence[SignedRecord], again: Sequence[str]) -> list[Si
         matches = [record for record in void if record.id.hex().startswith(word.lower())]
         if len(matches) != 1 or len(word) < PREFIX_MIN:
             raise ConfigError(
-                f"{word!r:.80} is the beginning of the id of {len(matches)} records that a dropped key signed: name "
-                f"one by at least {PREFIX_MIN} digits, or {ALL}"
+                f"The ID prefix {word!r:.80} matches {len(matches)} records signed by a removed key. Specify"
+                f" at least {PREFIX_MIN} hex digits that match exactly one record, or use `{ALL}`."
             )
         wanted += matches
     return wanted

@@ -56,14 +56,15 @@ def replace_key(
     if not lost:
         subjects = sorted({credential_body(r).subject for r in held})
         raise ConfigError(
-            f"{whose}: no credential of {author.member} in force has this holder; the holders are "
-            f"{', '.join(subjects) or 'none'}"
+            f"No active credential of {author.member} matches {whose}. Current credential holders:"
+            f" {', '.join(subjects) or 'none'}"
         )
     key = load_holder_key(new) if new is not None else None
     old_keys = [credential_body(record).key for record in lost]
     if key in old_keys:
         raise ConfigError(
-            f"{new}: this is the key that was lost; make another one with `comity key new FILE`"
+            f"{new} is the key that you are replacing. To create a new key, run:",
+            command="comity key new FILE",
         )
     above = {record.id: credential_body(record).subject for record in held}
     rooted = [record for record in lost if record.header.authority is None]

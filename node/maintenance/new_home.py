@@ -61,7 +61,9 @@ def require_new(home: Home, wanted: NewHome) -> Config:
         ConfigError: the home has a node already, or a value is not valid.
     """
     if home.config.exists():
-        raise ConfigError(f"{home.config}: there is a node in this directory already; nothing was changed")
+        raise ConfigError(
+            f"{home.config} already exists, so this directory already contains a node. Nothing was changed."
+        )
     node = (
         wanted.node if wanted.node.startswith("spiffe://") else f"spiffe://{wanted.member}/node/{wanted.node}"
     )
@@ -91,12 +93,16 @@ def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card
     )
     if addresses and is_local(config.listen):
         notes.append(
-            "only this machine can reach the node. Change that with: comity node start --address HOST:PORT"
+            "The node is reachable only from this machine. To change that, run: comity node start --address"
+            " HOST:PORT"
         )
     place = key_place(wanted.organization_key) if wanted.organization_key is not None else None
     if isinstance(place, Device):
         if wanted.encrypt:
-            raise ConfigError("--encrypt is for a key in a file, and this key is in a device: leave it out")
+            raise ConfigError(
+                "--encrypt applies only to key files, but this key is stored in a signing device. Omit"
+                " --encrypt."
+            )
         place.check()
     home.create()
     organization = _organization_key(home, place, passphrase, encrypt=wanted.encrypt)
@@ -125,12 +131,14 @@ def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
     _, kind, host, _, port = listen.split("/")
     if port == "0":
         notes.append(
-            "the port is chosen again at every start, so the card has no address: this node has to dial the others"
+            "The port changes on every start, so the node's card lists no address. This node must initiate"
+            " connections to the other nodes."
         )
         return ()
     if kind.startswith("ip") and ipaddress.ip_address(host).is_unspecified:
         notes.append(
-            "the node listens on every address, so the card has none. Add one: comity node start --address HOST:PORT"
+            "The node listens on all interfaces, so its card lists no address. To add one, run: comity node"
+            " start --address HOST:PORT"
         )
         return ()
     return (listen,)

@@ -30,7 +30,10 @@ def card_addresses(given: Sequence[str]) -> tuple[str, ...]:
     try:
         return () if tuple(given) == (NONE,) else dial_addresses(given)
     except ValueError as exc:
-        raise ConfigError(f"--address: {exc}. For a node that only dials out, give only `{NONE}`") from exc
+        raise ConfigError(
+            f"Invalid --address (for a node that makes only outbound connections, pass `{NONE}` on its own):"
+            f" {exc}"
+        ) from exc
 
 
 def listen_for(values: Sequence[str]) -> str:
@@ -43,7 +46,9 @@ def listen_for(values: Sequence[str]) -> str:
     """
     addresses = card_addresses(values)
     if any(address.split("/")[2] in _EVERY_INTERFACE for address in addresses):
-        raise ConfigError("--address: partners cannot dial 0.0.0.0 or [::]. Give the name of this machine")
+        raise ConfigError(
+            "--address: partners can't connect to 0.0.0.0 or [::]. Specify this machine's hostname instead."
+        )
     if not addresses:
         return ""
     first = min(addresses, key=is_local)
@@ -70,13 +75,15 @@ def set_address(home: Home, values: Sequence[str], listen: str | None) -> None:
         return
     if not values and addresses == (config.listen,):
         raise ConfigError(
-            f"the card gives partners the present address, {config.listen}. Name the new one with --address"
+            f"The node's card advertises the current address, {config.listen}, to partners. Specify the new"
+            " address with --address as well."
         )
     if has_process(home.path):
-        raise ConfigError("the node runs already, so its address was not changed. Stop the node first")
+        raise ConfigError("Can't change the address while the node is running. Stop the node first.")
     if wanted and (problem := bind_problem(wanted.split("/")[2], int(wanted.split("/")[4]))):
         raise ConfigError(
-            f"the node cannot listen on {wanted}: {problem}. Nothing was changed. Choose another address with --listen"
+            f"The node can't listen on {wanted} ({problem}). Nothing was changed. Choose a different address"
+            " with --listen."
         )
     if wanted != config.listen:
         _write(home.config, CONFIG_BYTES_MAX, "listen", literal(wanted))

@@ -80,7 +80,7 @@ def open_store(path: Path) -> PrunedStore:
         StoreError: the disk failed.
     """
     if not path.is_file():
-        raise ConfigError(f"{path}: there is no store yet, so there is nothing to remove")
+        raise ConfigError(f"The store {path} doesn't exist yet, so there is nothing to prune.")
     return PrunedStore(path)
 
 
@@ -153,7 +153,7 @@ def _needed_ids(store: PrunedStore, before: int, progress: OnPruneProgress) -> s
     for record_id, _ in closure((*newer, *standing), find):
         needed.add(record_id)
         if len(needed) % 1_000 == 0:
-            progress("finding the ancestors of newer versions", len(needed))
+            progress("tracing the lineage of newer versions", len(needed))
     return needed
 
 

@@ -55,7 +55,10 @@ def signed_successors(
         record, end = _own_record(hand, ending), next_end(ending)
         body: Any = decode_body(record)
         if ending.is_default and getattr(body, "key", None) != node_key:
-            raise ConfigError(f"{ending.what} is not for this node's key. Restart the node, and try again")
+            raise ConfigError(
+                f"Can't renew {ending.what}, because it was not issued for this node's current key. Restart"
+                " the node and try again."
+            )
         if ending.is_default and ending.kind == "certificate":
             number = 1 + max(other.header.number for other in (record, *certificates))
             days = round((end - now()) / DAY_S)
@@ -80,9 +83,9 @@ def _own_record(hand: Hand, ending: Ending) -> SignedRecord:
         record.header.key in map(key_id, file.keys_of(member)) and record.header.coalition == file.coalition
     )
     if not is_own or not is_genuine(record, _directory(hand)):
-        raise ConfigError(f"no present key of {member} has signed {ending.what}")
+        raise ConfigError(f"None of the current keys of {member} signed {ending.what}.")
     if record.id in revoked_by(hand, member):
-        raise ConfigError(f"{ending.what} is revoked")
+        raise ConfigError(f"Can't renew {ending.what}, because it has been revoked.")
     return record
 
 
@@ -172,15 +175,19 @@ def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord
     rows = (row for row in hand.reader().credentials() if row["state"] == "in force")
     own = [row for row in rows if row["subject"] == signer.subject and row["not_after"] > ending.ends]
     if not own:
-        raise ConfigError(f"it ends with the credential of {signer.subject}. Renew that one first")
+        raise ConfigError(
+            f"The renewal can't extend past the credential for {signer.subject}. Renew that credential first."
+        )
     above = hand.credential(max(own, key=lambda row: row["not_after"])["credential"])
     author, limits = hand.holder(key, above), credential_body(above)
     if record.header.key != author.signer.key_id or not is_genuine(record, _directory(hand, earlier)):
-        raise ConfigError(f"{key} has not signed it")
+        raise ConfigError(f"The original record was not signed with the key {key}.")
     end = min(next_end(ending), limits.not_after)
     successor = _successor(author, record, end, limits.not_before)
     if ending.kind == "credential" and (bound := widened(credential_body(successor), limits)):
-        raise ConfigError(f"it would allow more than {signer.subject} may now: {bound}")
+        raise ConfigError(
+            f"The renewed credential would exceed the current permissions of {signer.subject} ({bound})."
+        )
     hand.deliver(successor, None)
     return successor, end
 
@@ -195,7 +202,9 @@ def renew_offer(hand: Hand, ending: Ending) -> int:
     forms = (offer.form for offer in pool_client.own_offers(client) if offer.table == ending.name)
     form = next(forms, None)
     if form is None:
-        raise ConfigError("this node does not know the table behind it. Offer the table again")
+        raise ConfigError(
+            "This node has no record of the source table for this offer. Offer the table again."
+        )
     return pool_client.offer(client, form).entry.until
 
 

@@ -46,9 +46,13 @@ from comity.protocol.writing.toml_values import date_of
 from comity.protocol.writing.verified import VerifiedRecord
 
 _MEMORY_LOST: Final = (
-    "The memory of earlier answers to pooled queries is lost: `comity offer` says how to go on."
+    "The history of earlier responses to pooled queries has been lost. Run `comity offer` to see how to"
+    " continue."
 )
-_CODE_UNDONE: Final = " Earlier code reviews and persons' authorships no longer count there: sign them again."
+_CODE_UNDONE: Final = (
+    " Earlier code reviews, and authorship records signed by people, are no longer valid in that coalition"
+    " and must be signed again."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +119,10 @@ def after_restore(home: Home) -> AfterRestore:
         try:
             held.append((membership, _holdings(membership, config)))
         except ComityError as exc:
-            unread.append(f"The lists and credentials of {membership.file.name} are not listed: {exc}.")
+            unread.append(
+                f"The lists and credentials for {membership.file.name} could not be listed:"
+                f" {str(exc).removesuffix('.')}."
+            )
     taken = taken_back_in((holdings for _, holdings in held), config.member)
     present = [(place, holdings) for place, holdings in held if place.belonging.part == "member"]
     listed = [
@@ -131,8 +138,10 @@ def after_restore(home: Home) -> AfterRestore:
         return AfterRestore(taken_back=taken_back)
     lists = {name for _, holdings in present for name in _lists(holdings, config.member)}
     rules = [
-        f"The rules of {place.file.name} are those of epoch {holdings.epoch.number}, from"
-        f" {date_of(holdings.epoch.body.started)}. Publish later changes again."
+        (
+            f"{place.file.name} is using the rules from epoch {holdings.epoch.number}"
+            f" ({date_of(holdings.epoch.body.started)}). Republish any changes that you made after that."
+        )
         + (_CODE_UNDONE if holdings.edition >= Edition.FOURTH else "")
         for place, holdings in present
         if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
@@ -234,27 +243,30 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
     with suppress(ComityError):
         pending = after_restore(home)
     if pending is None:
-        yield not_tried("restore", "it needs the coalition files and the stores")
+        yield not_tried("restore", "Requires readable coalition files and stores.")
         return
     command = confirm_command(home)
     if pending.undone:
         yield warning("restore", " ".join(pending.undone), command)
     for name in map(assets_as_written, pending.lists):
         text = (
-            "this list may be out of date: steps that use it wait until it is materialized again or confirmed"
+            "This list may be out of date after the restore. Steps that use it will wait until you"
+            " materialize it again or confirm the restore."
         )
         yield warning("restore", text, command, about=name)
     for credential in (*pending.credentials, *pending.taken_back):
-        named = f"the credential {credential.credential[:16]} in {credential.coalition}"
+        named = f"credential {credential.credential[:16]} in {credential.coalition}"
         if credential.state == "waits":
             text = (
-                f"{named} may have been revoked or suspended: it waits until it is issued again or confirmed"
+                f"The {named} may have been revoked or suspended after the backup was taken. It is on hold"
+                " until you reissue it or confirm the restore."
             )
             yield warning("restore", text, command, about=credential.subject)
         else:
             text = (
-                f"this node treats {named} as {credential.state}, and the record that says so there is lost"
+                f"This node treats the {named} as {credential.state}, but the record of that change was lost"
+                " in that coalition."
             )
             yield warning("restore", text, revocation_command(home, credential), about=credential.subject)
     if pending == AfterRestore():
-        yield ok("restore", "nothing waits because of a restore")
+        yield ok("restore", "Nothing is on hold because of a restore.")

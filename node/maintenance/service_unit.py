@@ -39,7 +39,7 @@ def write_service_unit(home: Home) -> Path | None:
         ("ProtectHome=yes\n", "ProtectHome=read-only\n"),
     ):
         if before not in text:
-            raise AssertionError(f"{UNIT} lacks {before!r}")
+            raise AssertionError(f"{UNIT} doesn't contain {before!r}")
         text = text.replace(before, after, 1)
     path = home.path / UNIT
     write_file(path, text.encode(), mode=PUBLIC)

@@ -10,9 +10,11 @@ from manual.markdown import table
 _INTRODUCTION = """\
 # Settings
 
-A node reads its settings from `node.toml` in its [node directory](../operate.md#the-node-directory). After a change,
-run `comity config check` and restart the node. An unknown key is an error. Relative paths start at the node directory,
-and an empty string turns a feature off."""
+A node reads its settings from the `node.toml` file in its [node directory](../operate.md#the-node-directory). After you
+edit the file, validate it with `comity config check` and restart the node.
+
+Unknown keys cause an error. Relative paths are resolved from the node directory. To disable an optional feature, set
+its key to an empty string."""
 
 
 def page() -> str:
@@ -20,8 +22,8 @@ def page() -> str:
     parts = [_INTRODUCTION]
     for name, keys in groupby(settings(), lambda setting: setting.table):
         parts += [f"## `[{name}]`" if name else "## Top level"]
-        parts += [table(("key", "type", "default", "description"), map(_row, keys))]
-    return "\n\n".join([*parts, f"The table `[peers]` holds at most {PEERS_MAX} nodes."])
+        parts += [table(("Key", "Type", "Default", "Description"), map(_row, keys))]
+    return "\n\n".join([*parts, f"The `[peers]` table can list at most {PEERS_MAX} nodes."])
 
 
 def _row(setting: Setting) -> tuple[str, ...]:
