@@ -36,7 +36,8 @@ OUTSIDE: Final = "outside.dev.test"
 """The domain of the assets that a project only reads. It belongs to the first member, and no policy covers it."""
 
 TAXONOMY: Final = f"""\
-# The classes of authority of this coalition. A change is a new epoch: `comity policy publish --taxonomy FILE ...`.
+# The coalition's authority classes (roles). To publish changes as a new epoch, run:
+# comity policy publish --taxonomy FILE ...
 [[classes]]
 name = "{AUTHORITY_CLASS}"
 weight = 600000
@@ -53,8 +54,9 @@ POLICY: Final = f"""\
 name = "{COALITION}"
 rules = "policy.cedar"
 
-# Every asset that a member makes. The first rule that matches applies, so write more specific rules above these.
-# {OUTSIDE} has the assets that a project only reads. No rule covers them, because nobody here made them.
+# These entries cover every asset that a member creates. The first matching entry applies, so add more specific
+# entries above them. Assets that a project only reads are placed under {OUTSIDE}. No entry covers those
+# assets, because no member created them.
 {_ASSETS}"""
 _PREVIEW_ONLY: Final = f"""\
 @id("preview-only") @mode("refuse") @reason("{REFUSED}")
@@ -69,17 +71,19 @@ permit (principal in AuthorityClass::"{AUTHORITY_CLASS}", action == Action::"mat
 permit (principal, action == Action::"include", resource is Column);
 """
 RULES: Final = f"""\
-// The rules of this coalition. Every member judges every intent by them, before anything runs.
-// docs/spec/policy.md section 3 lists what a rule may name. `comity policy lint policy.toml` checks the rules.
+// The coalition's rules. Every member evaluates each step's request against these rules before the step runs.
+// For the attributes that rules can use, see section 3 of docs/spec/policy.md.
+// To check the rules, run: comity policy lint policy.toml
 
 {_PERMITS}
-// Nothing that a throw-away coalition makes may look like production.
+// Restrict this temporary coalition to its preview environment, so its output can't be mistaken for production data.
 {_PREVIEW_ONLY}"""
 OWNER_RULES: Final = f"""\
-// Each member's rules for the use of its data, in addition to its consent: `comity owner-policy publish`.
+// Each member's rules for how its data may be used. These apply in addition to the member's consent.
+// To publish changes, use `comity owner-policy publish`.
 
 {_PERMITS}
-// Data that is made from it stays a preview, even if the coalition's policy changes.
+// Keep derived data in the preview environment, even if the coalition's policy changes.
 {_PREVIEW_ONLY}"""
 
 
@@ -158,20 +162,20 @@ def dev_folder(keep: Path | None) -> DevFolder:
     if keep is None:
         folder = DevFolder(Path(tempfile.mkdtemp(prefix="comity-dev-")), kept=False)
         try:
-            _require_short(folder, "--keep DIR names another one")
+            _require_short(folder, "Use --keep DIR to choose a directory with a shorter path.")
         except ConfigError:
             folder.clear()
             raise
         return folder
     folder = DevFolder(keep.expanduser().absolute(), kept=True, existed=keep.expanduser().exists())
-    _require_short(folder, "choose a shorter one")
+    _require_short(folder, "Choose a shorter path.")
     if folder.path.exists() and not folder.path.is_dir():
-        raise ConfigError(f"{keep}: this is not a folder")
+        raise ConfigError(f"{keep} is not a directory.")
     with translated(keep, "read"):
         filled = folder.path.exists() and any(folder.path.iterdir())
     if filled and not folder.mark.exists():
         raise ConfigError(
-            f"{keep}: the folder is not empty, and `comity dev --keep` did not create it; nothing was changed"
+            f"{keep} is not empty and was not created by `comity dev --keep`. Nothing was changed."
         )
     return folder
 
@@ -180,6 +184,6 @@ def _require_short(folder: DevFolder, remedy: str) -> None:
     longest = max((len(os.fsencode(member.home.socket)) for member in folder.members), default=0)
     if longest > SOCKET_BYTES_MAX:
         raise ConfigError(
-            f"{folder.path}: the path is too long: a node's socket in it would have {longest} bytes, and"
-            f" {SOCKET_BYTES_MAX} are possible; {remedy}"
+            f"The path {folder.path} is too long. A node's socket path inside it would be {longest} bytes,"
+            f" but the maximum is {SOCKET_BYTES_MAX}. {remedy}"
         )

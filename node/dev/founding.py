@@ -80,14 +80,14 @@ def free_ports(count: int) -> list[int]:
     first = secrets.randbelow(len(PORTS))
     free = (port for port in (*PORTS[first:], *PORTS[:first]) if bind_problem(LOOPBACK, port) is None)
     if len(ports := list(itertools.islice(free, count))) < count:
-        raise ConfigError(f"no free port on {LOOPBACK} from {PORTS[0]} to {PORTS[-1]}")
+        raise ConfigError(f"Not enough free ports on {LOOPBACK} in the range {PORTS[0]} to {PORTS[-1]}.")
     return ports
 
 
 def require_free_port(port: int, remedy: str) -> None:
     """Raise `ConfigError` if a port of the loopback is in use, or may not be used."""
     if (problem := bind_problem(LOOPBACK, port)) is not None:
-        raise ConfigError(f"port {port} of {LOOPBACK} cannot be used ({problem}): {remedy}")
+        raise ConfigError(f"Can't use port {port} on {LOOPBACK} ({problem}); {remedy}.")
 
 
 def require_resumable(folder: DevFolder) -> None:
@@ -100,9 +100,13 @@ def require_resumable(folder: DevFolder) -> None:
         config = read_config(member.home.config)
         if config.member != member.member:
             raise ConfigError(
-                f"{member.home.path} is the node directory of {config.member}, not of {member.member}"
+                f"{member.home.path} is the node directory of {config.member}, but {member.member} was"
+                " expected."
             )
-        remedy = f"is `comity dev` running in {folder.path} already? Else `listen` in {member.home.config}"
+        remedy = (
+            f"check whether `comity dev` is already running in {folder.path}, and if it isn't, change"
+            f" `listen` in {member.home.config}"
+        )
         require_free_port(int(config.listen.rpartition("/")[2]), remedy)
 
 
@@ -114,7 +118,7 @@ def make_first_asset(folder: DevFolder) -> StepAnswer:
         ConfigError: the file cannot be written.
     """
     client = NodeClient.of_home(folder.first.home.path, "bridge")
-    content = b"Made under a decision of three organizations.\n"
+    content = b"Created with the approval of three organizations.\n"
     form = StepForm(
         orchestrator="comity",
         run="dev",

@@ -61,7 +61,9 @@ class Child:
     def output(self) -> IO[bytes]:
         """Its standard output, if that does not go to the log."""
         if self.process.stdout is None:
-            raise ProcessEndedError(f"{self.name} writes into its log")
+            raise ProcessEndedError(
+                f"{self.name} writes its output to a log file, so the output can't be read directly."
+            )
         return self.process.stdout
 
     def line(self, within_s: float) -> bytes:
@@ -74,11 +76,13 @@ class Child:
         while b"\n" not in self._read:
             left = deadline - time.monotonic()
             if left <= 0 or not select.select([self.output], [], [], left)[0]:
-                raise ProcessEndedError(f"{self.name} says nothing within {within_s:g} s{self.tail()}")
+                raise ProcessEndedError(
+                    f"{self.name} produced no output within {within_s:g} seconds.{self.tail()}"
+                )
             data = os.read(self.output.fileno(), LINE_BYTES_MAX)
             self._read += data
             if not data or len(self._read) > LINE_BYTES_MAX:
-                raise ProcessEndedError(f"{self.name} has ended{self.tail()}")
+                raise ProcessEndedError(f"{self.name} exited unexpectedly.{self.tail()}")
         line, _, self._read = self._read.partition(b"\n")
         return line
 
@@ -95,7 +99,7 @@ class Child:
             lines = self.log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").splitlines()[-TAIL_LINES:]
         except OSError:
             return ""
-        return f"; the end of {self.log}:\n  " + "\n  ".join(lines) if lines else ""
+        return f" Last lines of {self.log}:\n  " + "\n  ".join(lines) if lines else ""
 
     def end(self, deadline: float) -> None:
         """Wait until it has ended, and kill what is left of its group.
@@ -129,7 +133,7 @@ class DevProcesses:
             # A node that nobody knows of would write into the folder after it was cleared.
             with uninterrupted():
                 self.nodes[member.member] = start_process(
-                    f"the node of {member.member}", words, member.log, environment(), speaks=True
+                    f"The node for {member.member}", words, member.log, environment(), speaks=True
                 )
         for child in self.nodes.values():
             require_ready(child)
@@ -152,9 +156,12 @@ class DevProcesses:
             while not _is_voting(client):
                 for child in self.nodes.values():
                     if child.process.poll() is not None:
-                        raise ProcessEndedError(f"{child.name} has ended{child.tail()}")
+                        raise ProcessEndedError(f"{child.name} exited unexpectedly.{child.tail()}")
                 if time.monotonic() > deadline:
-                    raise ProcessEndedError(f"waited {MEET_S:g} s for the node of {member.member} to vote")
+                    raise ProcessEndedError(
+                        f"Timed out after {MEET_S:g} seconds waiting for the node for {member.member} to"
+                        " start voting."
+                    )
                 time.sleep(POLL_S)
 
     def end(self) -> None:
@@ -202,7 +209,7 @@ def start_process(
                 **more,
             )
     except OSError as exc:
-        raise ProcessEndedError(f"{name} cannot be started: {exc.strerror}") from exc
+        raise ProcessEndedError(f"{name} could not be started: {exc.strerror}") from exc
     return Child(name, process, log)
 
 
@@ -226,10 +233,12 @@ def require_ready(node: Child) -> dict[str, Any]:
     try:
         report: dict[str, Any] = json.loads(node.line(READY_S))
     except ValueError as exc:
-        raise ProcessEndedError(f"{node.name} printed something other than its ready line") from exc
+        raise ProcessEndedError(
+            f"{node.name} printed unexpected output instead of its startup report."
+        ) from exc
     if not report.get("ready"):
         message = report.get("error", {}).get("message", "")
-        raise ProcessEndedError(f"{node.name} does not start: {message}")
+        raise ProcessEndedError(f"{node.name} failed to start: {message}")
     return report
 
 

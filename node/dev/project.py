@@ -57,14 +57,15 @@ def find_project(path: str) -> Project:
     if target.is_file():
         if target.suffix != ".py":
             raise ConfigError(
-                f"{path}: this is not a Python file; name the file with the definitions, or its folder"
+                f"{path} is not a Python file. Specify the file that contains your Dagster definitions, or"
+                " its directory."
             )
         return Project(str(target), "")
     if target.is_dir():
         return _in_folder(target)
     if not path.endswith(".py") and _MODULE.match(path):
         return Project("", path, (str(Path.cwd()),))
-    raise ConfigError(f"{path}: there is no such file or folder, and it is not the name of a module")
+    raise ConfigError(f"{path} is not an existing file or directory, or a valid module name.")
 
 
 def find_projects(folder: Path) -> Iterator[Project]:
@@ -95,8 +96,9 @@ def _in_folder(folder: Path) -> Project:
     if (file := only_definitions_in(folder)) is not None:
         return Project(str(file), "")
     raise NoProjectError(
-        f"{folder}: no {DEFINITIONS} in it, and no pyproject.toml that names a module ([tool.dagster] module_name,"
-        " or [tool.dg.project] root_module); name the file with the definitions"
+        f"No Dagster project was found in {folder}. It has no {DEFINITIONS}, and no pyproject.toml that sets"
+        " `module_name` under [tool.dagster] or `root_module` under [tool.dg.project]. Specify the file"
+        " that contains your Dagster definitions."
     )
 
 
@@ -123,7 +125,7 @@ def _setting(folder: Path, name: str, kind: type) -> Any:
                 return value
             if value is not None:
                 raise document.error(
-                    key, f"{value!r} is not {'a list' if kind is list else 'the name of a module'}"
+                    key, f"{value!r} is not {'a list' if kind is list else 'a valid module name'}"
                 )
     return None
 
@@ -147,7 +149,7 @@ def _in_workspace(path: Path) -> Iterator[Project]:
     try:
         entries = msgspec.yaml.decode(path.read_bytes(), type=_Workspace).load_from
     except (OSError, msgspec.MsgspecError) as exc:
-        raise ConfigError(f"{path} does not list code locations as Dagster reads them: {exc}") from exc
+        raise ConfigError(f"{path} is not a valid Dagster workspace file: {exc}") from exc
     for kind, location in (pair for entry in entries for pair in entry.items()):
         named = _Location(location, location, location) if isinstance(location, str) else location
         directory = str(path.parent / named.working_directory)
@@ -159,11 +161,12 @@ def require_packages(*, webserver: bool) -> None:
     """Raise `ConfigError` unless Dagster is installed, and the webserver if it is needed. Neither is imported."""
     if importlib.util.find_spec("dagster") is None:
         raise ConfigError(
-            "a Dagster project cannot be read, because Dagster is not installed beside this command. Install Comity"
-            " into the environment of the project: pip install '/path/to/comity[dagster]'"
+            "Can't read the Dagster project, because Dagster is not installed in the same Python"
+            " environment as Comity. Install Comity in your project's environment:",
+            command="pip install '/path/to/comity[dagster]'",
         )
     if webserver and importlib.util.find_spec("dagster_webserver") is None:
         raise ConfigError(
-            "the webserver of Dagster is not installed: pip install dagster-webserver; or run once without it,"
-            " e.g. with --materialize '*'"
+            "The Dagster webserver is not installed. Install it with `pip install dagster-webserver`, or do"
+            " a single run without it, for example with --materialize '*'."
         )

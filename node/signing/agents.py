@@ -86,8 +86,8 @@ class Owner:
         author = self.author_above(row)
         if author is None:
             raise ConfigError(
-                f"{self.key} has not delegated to {row['subject']} in {row['coalition_name']}: leave --key out, and"
-                " the organization's key signs"
+                f"The credential for {row['subject']} in {row['coalition_name']} was not delegated by"
+                f" {self.key}. Omit --key to sign with the organization key instead."
             )
         return author
 
@@ -99,8 +99,9 @@ class Owner:
         """
         if until and row["suspensions"] >= ADVERSE_PER_SUBJECT_MAX - 2:
             raise ConfigError(
-                f"the credential of {row['subject']} was suspended {row['suspensions']} times: suspend it without"
-                " --until. `comity agent resume` then issues a new one"
+                f"The credential for {row['subject']} has already been suspended {row['suspensions']} times"
+                " and can't be suspended temporarily again. Suspend it without --until. Running `comity"
+                " agent resume` later will issue a new credential."
             )
         body = Suspension(NO_SALT, reason, min(until or row["not_after"], row["not_after"]))
         return self._author(row).write("suspension", body, now(), subject=(bytes.fromhex(row["credential"]),))
@@ -125,7 +126,9 @@ class Owner:
                 author.write("credential", body, now(), name=body.subject, number=sequence_number())
             )
         if all(record.header.kind != "credential" for record in signed):
-            raise ConfigError("nothing would be left of the delegation: use `comity agent suspend`")
+            raise ConfigError(
+                "These limits would leave the agent with no permissions. Use `comity agent suspend` instead."
+            )
         return signed
 
     def _checked_wish(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
@@ -158,8 +161,8 @@ class Owner:
             beyond.append("--rows-per-answer")
         if beyond:
             raise ConfigError(
-                f"{', '.join(beyond)} is more than {rows[0]['subject']} has now. To give it more, use"
-                " `comity credential issue`"
+                f"These options exceed the current permissions of {rows[0]['subject']}: {', '.join(beyond)}."
+                " To grant more permissions, use `comity credential issue`."
             )
         return replace(wish, reads=reads, assets=assets)
 
@@ -182,8 +185,9 @@ class Owner:
         delegator = credential_body(hand.credential(row["under"]))
         if self._delegator is None or self._delegator.signer.public != delegator.key:
             raise ConfigError(
-                f"{delegator.subject} has delegated to {row['subject']}, and signs this, too: give that key with --key."
-                " `comity agent suspend` also works with the organization's key"
+                f"{delegator.subject} delegated the credential for {row['subject']} and must also sign this"
+                " change. Pass the delegator's key with --key. If you only need to suspend the agent,"
+                " `comity agent suspend` also accepts the organization key."
             )
         for credential in hand.reader().credentials():
             if credential["state"] in USABLE[:2] and credential["key"]["value"] == delegator.key.value.hex():
@@ -196,7 +200,8 @@ class Owner:
                 if widened(within, credential_body(above)) is None:
                     return replace(self._delegator, authority=above.id, coalition=coalition), within
         raise ConfigError(
-            f"{delegator.subject} has no credential in force that allows as much as {row['subject']} had"
+            f"{delegator.subject} has no active credential that covers all of the permissions that"
+            f" {row['subject']} had."
         )
 
 

@@ -87,16 +87,19 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     notes: list[str] = []
     if shown["standing"] in ("permitted", "refused", "expired", "withdrawn"):
         notes.append(
-            f"it is {shown['standing']} already, so an approval changes nothing, unless somebody asks for it again"
+            f"This request's status is {shown['standing']}, so an approval has no effect unless the request"
+            " is submitted again."
         )
     if shown.get("outdated"):
-        notes.append("an input has a newer version. An approval of this request does not cover that version")
+        notes.append(
+            "One of the inputs has a newer version. Approving this request doesn't cover the newer version."
+        )
     if now() >= shown["body"]["expires"]:
-        notes.append("it is no longer open, so an approval changes nothing")
+        notes.append("This request is no longer open, so an approval has no effect.")
     if "approve" not in body.actions:
         notes.append(
-            f"the credential of {body.subject} does not allow approvals, so this one will not count: "
-            "issue one with --action approve"
+            f"The credential for {body.subject} doesn't allow approvals, so this approval will be ignored."
+            " Issue a credential with --action approve."
         )
     assets = [group["asset"] for group in shown["body"]["classes"]]
     missed = [
@@ -104,17 +107,18 @@ def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
     ]
     if missed:
         notes.append(
-            f"the credential of {body.subject} does not cover {', '.join(missed)}, so the approval will not count "
-            "there: issue one with --asset"
+            f"The credential for {body.subject} doesn't cover {', '.join(missed)}, so this approval will be"
+            " ignored for those assets. Issue a credential that includes them with --asset."
         )
     if body.purposes and shown["purpose"] not in body.purposes:
         notes.append(
-            f"the credential of {body.subject} is only for {', '.join(body.purposes)}, so this approval will not "
-            "count: issue one with --purpose"
+            f"The credential for {body.subject} is limited to other purposes ({', '.join(body.purposes)}),"
+            " so this approval will be ignored. Issue a credential with the matching --purpose."
         )
     if now() >= body.not_after:
         notes.append(
-            f"the credential of {body.subject} has expired, so this approval will not count: see `comity renew`"
+            f"The credential for {body.subject} has expired, so this approval will be ignored. To renew the"
+            " credential, use `comity renew`."
         )
     return notes
 
@@ -124,18 +128,20 @@ def beyond_credential(credential: Credential, words: TicketWords, member: str) -
 
     Every voter refuses a step under such a ticket, so it is probably a mistake.
     """
-    has = f"the credential of {credential.subject}"
+    has = f"the credential for {credential.subject}"
     problems: list[str] = []
     if "materialize" not in credential.actions:
-        problems.append(f"{has} only allows {', '.join(credential.actions)}, but a run materializes")
+        problems.append(
+            f"{has} allows only {', '.join(credential.actions)}, but a run requires the materialize action"
+        )
     if now() >= credential.not_after:
         problems.append(f"{has} has expired")
     if words.purpose and credential.purposes and words.purpose not in credential.purposes:
-        problems.append(f"--purpose {words.purpose}: {has} is only for {', '.join(credential.purposes)}")
+        problems.append(f"--purpose {words.purpose}: {has} is limited to {', '.join(credential.purposes)}")
     for text in words.assets:
         wanted = whole_pattern(text, member=member, domains=words.domains)
         if not any(pattern_within(wanted, p) or pattern_within(p, wanted) for p in credential.assets):
-            problems.append(f"--asset {text}: {has} only covers {', '.join(credential.assets)}")
+            problems.append(f"--asset {text}: {has} covers only {', '.join(credential.assets)}")
     return problems
 
 
@@ -157,7 +163,7 @@ def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecor
 
 def _require_intent(record: SignedRecord, deed: str) -> None:
     if record.header.kind != "intent":
-        raise ConfigError(f"only an intent can be {deed}, and this is a record of kind {record.header.kind}")
+        raise ConfigError(f"Only an intent can be {deed}, but this record is of kind {record.header.kind}.")
 
 
 def require_reason(reason: str) -> None:
@@ -165,7 +171,8 @@ def require_reason(reason: str) -> None:
     seen = any(is_visible(char) and not char.isspace() for char in reason)
     if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
         raise ConfigError(
-            f"a reason has to have 1 to {NAME_BYTES_MAX} characters, in one line, without invisible ones"
+            f"The reason must be a single line of 1 to {NAME_BYTES_MAX} characters, with no invisible"
+            " characters."
         )
 
 
@@ -236,5 +243,5 @@ def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
     try:
         body = msgspec.convert(raw, LaunchTicket, strict=True, builtin_types=(bytes,))
     except msgspec.ValidationError as exc:
-        raise ConfigError(f"this does not make a ticket: {misfit(exc, raw)}") from exc
+        raise ConfigError(f"Invalid launch ticket: {misfit(exc, raw)}") from exc
     return holder.write("launch_ticket", body, at)

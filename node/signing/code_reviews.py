@@ -119,10 +119,13 @@ def forge_parameters(authors: Sequence[str], reviewers: Sequence[str], revision:
     wrote, read = ({name.strip().casefold() for name in names} - {""} for names in (authors, reviewers))
     if not wrote or re.fullmatch(r"[0-9a-f]{7,64}", revision) is None:
         raise ConfigError(
-            "CI has to give --forge-author NAME, and --revision with the commit in 7 to 64 hex digits"
+            "A review recorded by CI requires --forge-author NAME and --revision with a commit hash of 7 to"
+            " 64 hex digits."
         )
     if not read - wrote:
-        raise ConfigError("nothing was signed, because no --forge-reviewer differs from the authors")
+        raise ConfigError(
+            "Nothing was signed. At least one --forge-reviewer must be someone other than the authors."
+        )
     return {"revision": revision, "forge_authors": len(wrote), "forge_reviewers": len(read - wrote)}
 
 
@@ -155,8 +158,8 @@ def _statement_in(file: Path) -> Any:
         fields = msgspec.json.decode(file.read_bytes())["statement"]
         statement = msgspec.convert({**fields, "salt": bytes.fromhex(fields["salt"])}, Statement)
     except (OSError, ValueError, LookupError, TypeError) as exc:
-        cure = "the requester's organization writes it with `comity intent show INTENT --json`"
-        raise ConfigError(f"{file} cannot be read, or has no statement: {cure}") from exc
+        cure = "The requesting organization can generate this file with `comity intent show INTENT --json`."
+        raise ConfigError(f"{file} can't be read or doesn't contain a SQL statement. {cure}") from exc
     return {"salt": statement.salt.hex(), "text": statement.text}
 
 
@@ -175,7 +178,10 @@ def _in_checkout(hand: Hand, chosen: CodeSelection, member: str) -> list[AssetSo
     ]
     writer = patterns[0].member
     if writer == "*" or any(pattern.member != writer for pattern in patterns):
-        raise ConfigError("name the assets of one member, because a checkout has the code of one member")
+        raise ConfigError(
+            "All of the specified assets must belong to the same member, because a checkout contains only"
+            " one member's code."
+        )
     paths = sorted({pattern.written_path for pattern in patterns})
     exact = [path for path in paths if "*" not in path]
     pieces: list[AssetSource] = []
@@ -206,7 +212,8 @@ def _of_command(chosen: CodeSelection) -> CheckoutSource:
         (file,), words = chosen.files, shlex.split(chosen.command)
     except ValueError:
         raise ConfigError(
-            "give --command as you would type it in a shell, and its intent file with --file"
+            "Pass --command exactly as you would type it in a shell, and specify the command's intent file"
+            " with a single --file."
         ) from None
     return CheckoutSource(str(file), (), reviewed_source(file, words), file.parent)
 
@@ -299,9 +306,7 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
         )
         # A coalition must not learn the names of assets that it has no say on.
         sources = [piece for piece in sources if piece.look["is_decided_here"] or not hand.home.has_several]
-        lacks = (
-            "" if own else f"the holder has no credential in the coalition {coalition_hand.coalition().name}"
-        )
+        lacks = "" if own else f"the signer has no credential in coalition {coalition_hand.coalition().name}"
         usable: list[AssetSource] = []
         for piece in sources:
             if why := lacks or _problem(piece, held[0], signing):
@@ -312,9 +317,9 @@ def plan_of(hand: Hand, chosen: CodeSelection, signing: StatementOptions) -> Pla
             plan.parts.append((coalition_hand, holder_under(holder, own), usable))
     exact = {piece.pattern for piece in pieces if "*" not in piece.pattern and named is None}
     if not plan.parts or exact - {piece.pattern for piece in plan.pieces}:
-        why = "; ".join(refused[:8]) or "no coalition of this node decides on these assets"
-        raise ConfigError(f"nothing was signed, because it would not count. {why}")
-    plan.notes = [f"not signed for {reason}" for reason in refused]
+        why = "; ".join(refused[:8]) or "none of this node's coalitions govern these assets"
+        raise ConfigError(f"Nothing was signed, because the signed statement would not be valid: {why}")
+    plan.notes = [f"Skipped {reason}" for reason in refused]
     return plan
 
 
@@ -323,26 +328,32 @@ def _require_kind(credential: SignedRecord, signing: StatementOptions) -> None:
     body = credential_body(credential)
     is_ci, is_review = body.subject_kind == "automation", signing.claim == REVIEWED
     if is_review and body.subject_kind == "agent":
-        raise ConfigError(f"{body.subject} is an agent, and an agent cannot review code: a person has to")
+        raise ConfigError(
+            f"{body.subject} is an agent, and agents can't review code. Ask a person to review it."
+        )
     if is_ci and not signing.forge:
         raise ConfigError(
-            f"{body.subject} is automation, which can only say what a forge recorded: use `comity code review` with"
-            " --forge-author, --forge-reviewer and --revision"
+            f"{body.subject} has an automation credential, which can only report a review recorded by a code"
+            " hosting platform. Run `comity code review` with --forge-author, --forge-reviewer, and"
+            " --revision."
         )
     if signing.forge and not is_ci:
-        raise ConfigError(f"only automation can say what a forge recorded, and {body.subject} is a person")
+        raise ConfigError(
+            f"The --forge-* options require an automation credential, but {body.subject} doesn't have one."
+        )
     if is_review and "approve" not in body.actions:
         raise ConfigError(
-            f"the credential of {body.subject} does not allow reviews: issue one with --action approve"
+            f"The credential for {body.subject} doesn't allow code reviews. Issue a credential with --action"
+            " approve."
         )
 
 
 def _problem(piece: AssetSource, credential: SignedRecord, signing: StatementOptions) -> str:
     """The reason why a statement about a piece would not count; empty if it would."""
     if piece.digest.hex() != piece.look["digest"] or not piece.digest:
-        return "the requester's node does not give the SQL that the request names"
+        return "the requester's node did not provide the SQL that the request refers to"
     is_author = credential_body(credential).subject in _authors(piece, signing)
-    return piece.look["problem"] or ("the reviewer is named as an author of this code" if is_author else "")
+    return piece.look["problem"] or ("the reviewer is listed as an author of this code" if is_author else "")
 
 
 def _authors(piece: AssetSource, signing: StatementOptions) -> frozenset[str]:
@@ -367,7 +378,9 @@ def sign(plan: Plan, signing: StatementOptions) -> tuple[list[dict[str, Any]], l
         for record in _records(holder, pieces, signing, at)
     ]
     if out is not None and len(signed) > 1:
-        raise ConfigError(f"this takes {len(signed)} records, and --out writes only one: name fewer assets")
+        raise ConfigError(
+            f"This would create {len(signed)} records, but --out can write only one. Specify fewer assets."
+        )
     done: list[dict[str, Any]] = []
     for hand, record in signed:
         body = body_of(record, Observation, "a statement")
@@ -394,7 +407,8 @@ def _records(
         authors = _authors(piece, signing)
         if len(authors) > AUTHORS_MAX:
             raise ConfigError(
-                f"{piece.look['asset']} has {len(authors)} authors, and a review names {AUTHORS_MAX}"
+                f"{piece.look['asset']} has {len(authors)} authors, but a review can list at most"
+                f" {AUTHORS_MAX}."
             )
         groups.setdefault((piece.pattern, authors), set()).add(piece.digest)
     for (pattern, named), digests in groups.items():
@@ -417,7 +431,9 @@ def take_back(
     holder = hand.holder(key, held[0])
     if body.claim not in OUTCOMES or header.key != holder.signer.key_id:
         raise ConfigError(
-            f"{named} is not a statement about code that this key has signed: see comity code list"
+            f"{named} is not a code review or authorship record signed with this key. To list these records,"
+            " run:",
+            command="comity code list",
         )
     digests, left = {digest.hex() for digest in header.subject}, list[str]()
     signed: list[tuple[Hand, SignedRecord, Sequence[str]]] = []
@@ -439,9 +455,9 @@ def take_back(
             signer = holder_under(holder, own or coalition_hand.credential(under[portion[0]]))
             signed.append((coalition_hand, withdrawal(signer, *portion), portion))
     if not signed:
-        raise ConfigError(f"{named} was withdrawn already")
+        raise ConfigError(f"{named} has already been withdrawn.")
     if out is not None and len(signed) > 1:
         raise ConfigError(
-            f"there are {len(signed)} records to withdraw, and --out writes only one: leave it out"
+            f"This withdrawal needs {len(signed)} records, but --out can write only one. Omit --out."
         )
     return [at.deliver(r, out, publish=out is None) | {"withdrawn": ids} for at, r, ids in signed], left

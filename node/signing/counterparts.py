@@ -110,7 +110,9 @@ def holder_under(holder: Author, credential: SignedRecord) -> Author:
     """
     body = credential_body(credential)
     if body.key != holder.signer.public:
-        raise ConfigError(f"the credential {credential.id.hex()[:16]} of {body.subject} is for another key")
+        raise ConfigError(
+            f"Credential {credential.id.hex()[:16]} for {body.subject} was issued for a different key."
+        )
     return replace(holder, authority=credential.id, coalition=credential.header.coalition)
 
 

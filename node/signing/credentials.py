@@ -122,7 +122,9 @@ def sign_credential(
         bound = widened(body, credential_body(above))
         if bound is not None:
             hint = _bound_hint(credential_body(above), body, bound)
-            raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {hint}")
+            raise ConfigError(
+                f"The new credential would exceed the delegator's own permissions ({bound}). {hint}"
+            )
     record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
     return record, body
 
@@ -139,15 +141,17 @@ def _require_issuing_key(hand: Hand, above: SignedRecord) -> None:
         return
     if above.header.key not in map(key_id, held.keys_of(above.header.member)):
         raise ConfigError(
-            "the delegator's credential is void, because the key that issued it was dropped. Give the id of its"
-            " successor to --under: comity credential list"
+            "The delegator's credential is no longer valid, because the key that issued it was removed."
+            " Pass the ID of the replacement credential to --under. To find it, run:",
+            command="comity credential list",
         )
 
 
 def _require_together(under: str, key: Path | None) -> None:
     if bool(under) != (key is not None):
         raise ConfigError(
-            "--under and --key go together: give the delegator's credential and the delegator's own key"
+            "--under and --key must be used together. Pass the delegator's credential to --under and the"
+            " delegator's key to --key."
         )
 
 
@@ -160,8 +164,8 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
     for pattern in makes:
         if reads and "*/**" not in reads and pattern_within(extract_of(member, "*/**"), pattern):
             raise ConfigError(
-                f"the assets {pattern} include reading everything, so --read would bound nothing: name the assets that"
-                " may be materialized, such as --asset 'drafts/**'"
+                f"The asset pattern {pattern} already grants read access to everything, so --read would have"
+                " no effect. Specify only the assets that may be materialized, such as --asset 'drafts/**'."
             )
     # A pattern has its wildcard for members only at its beginning.
     named = [
@@ -203,18 +207,21 @@ def _body(
         return msgspec.convert(raw, Credential, strict=True, builtin_types=(bytes,))
     except msgspec.ValidationError as exc:
         raise ConfigError(
-            f"this does not make a credential: {misfit(exc, raw)}. Classes are names of the taxonomy, environments"
-            " `production` or `preview/NAME`, purposes names of the policy"
+            "Invalid credential options. Classes must be names from the taxonomy, environments must be"
+            " `production` or `preview/NAME`, and purposes must be names from the policy. The error was:"
+            f" {misfit(exc, raw)}"
         ) from exc
 
 
 def _subject_key(hand: Hand, wish: CredentialOptions) -> PublicKey:
     if wish.node_key == (wish.public is not None):
-        raise ConfigError("give either --public FILE, with the subject's own key, or --node-key")
+        raise ConfigError("Specify exactly one of --public FILE (the subject's public key) or --node-key.")
     if wish.public is not None:
         return load_holder_key(wish.public)
     if wish.kind != "automation":
-        raise ConfigError("--node-key is only for automation: people and agents have a key of their own")
+        raise ConfigError(
+            "--node-key can only be used for automation credentials. People and agents need their own keys."
+        )
     return load_holder_key(companion(hand.home.key(NODE_KEY)))
 
 
@@ -222,7 +229,7 @@ def _previous(hand: Hand, wish: CredentialOptions) -> bytes:
     earlier = hand.credential(wish.previous)
     subject, wanted = credential_body(earlier).subject, whole_subject(earlier.header.member, wish.subject)
     if subject != wanted:
-        raise ConfigError(f"--previous is the credential of {subject}, not of {wanted}")
+        raise ConfigError(f"The credential passed to --previous belongs to {subject}, not {wanted}.")
     return earlier.id
 
 
@@ -241,25 +248,34 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
     for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--rows-per-answer")):
         if getattr(before, field) and not getattr(body, field):
             lost.append(f"{option} {getattr(before, field)}")
-    return [f"it allows more than the credential before. To keep the limit, add {limit}" for limit in lost]
+    return [
+        f"The new credential allows more than the previous one. To keep the previous limit, add: {limit}"
+        for limit in lost
+    ]
 
 
 def _bound_hint(above: Credential, wanted: Credential, bound: str) -> str:
     foreign = sorted(set(wanted.classes) - set(above.classes))
     links = max(above.delegations, wanted.delegations + 1)
     classes = " ".join(f"--class {name}" for name in (*above.classes, *foreign))
-    anew = f"issue the credential of {above.subject} anew, with {classes} --delegations {links}"
+    anew = f"reissue the credential for {above.subject} with {classes} --delegations {links}"
     hints = {
-        "delegations": f"It may delegate {above.delegations} more links, and the new one counts as one: {anew}.",
-        "classes": (
-            f"Its classes are {', '.join(above.classes)}, without {', '.join(foreign)}: name only those "
-            f"(--class), or {anew}."
+        "delegations": (
+            f"The delegator's credential allows {above.delegations} more levels of delegation, and the new"
+            f" credential uses one of them. To allow more, {anew}."
         ),
-        "actions": f"Its actions are {', '.join(above.actions)}.",
-        "assets": f"Its assets are {', '.join(above.assets)}.",
-        "realms": f"Its environments are {', '.join(above.realms)}.",
-        "purposes": f"Its purposes are {', '.join(above.purposes)}; name some of them (--purpose).",
-        "validity": "It has expired, or expires before the new one.",
+        "classes": (
+            f"The delegator's authority classes ({', '.join(above.classes)}) don't include"
+            f" {', '.join(foreign)}. Pass only the delegator's classes to --class, or {anew}."
+        ),
+        "actions": f"The delegator is limited to these actions: {', '.join(above.actions)}.",
+        "assets": f"The delegator is limited to these assets: {', '.join(above.assets)}.",
+        "realms": f"The delegator is limited to these environments: {', '.join(above.realms)}.",
+        "purposes": (
+            f"The delegator is limited to these purposes: {', '.join(above.purposes)}. Specify one or more"
+            " of them with --purpose."
+        ),
+        "validity": "The delegator's credential has expired, or would expire before the new one.",
     }
     return hints.get(bound, "")
 
@@ -318,7 +334,7 @@ def awaited_revocation(
     while True:
         row = next((entry for entry in client.revocations() if entry["record"] == wanted), None)
         if row is None:
-            raise ConfigError(f"the node does not hold the revocation {wanted[:16]}")
+            raise ConfigError(f"The node has no record of revocation {wanted[:16]}.")
         if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= until:
             return row
         time.sleep(POLL_S)
@@ -345,8 +361,8 @@ def sign_revocation(
     if target.header.kind not in kinds:
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds)
         raise ConfigError(
-            f"{named} is {with_article(target.header.kind.replace('_', ' '))},"
-            f" and this command revokes {with_article(wanted)}"
+            f"{named} is {with_article(target.header.kind.replace('_', ' '))}, but this command can only"
+            f" revoke {with_article(wanted)}."
         )
     if key is not None:
         author = hand.holder(key, hand.credential(under))
@@ -354,7 +370,7 @@ def sign_revocation(
         author = hand.organization(organization_key, target.header.coalition)
     if author.member != target.header.member:
         raise ConfigError(
-            f"the record belongs to {target.header.member}, and only that organization can revoke it"
+            f"This record belongs to {target.header.member}, and only that organization can revoke it."
         )
     return revocation_of(author, target, reason)
 
@@ -369,6 +385,9 @@ def revocation_of(author: Author, target: SignedRecord, reason: str, since: int 
         ConfigError: the reason is not a code.
     """
     if not has_form(reason, Code):
-        raise ConfigError(f"--reason {reason!r}: write a code of lower-case letters, digits and underscores")
+        raise ConfigError(
+            f"Invalid --reason {reason!r}. Use a reason code consisting of lowercase letters, digits, and"
+            " underscores."
+        )
     body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
     return author.write("revocation", body, now(), subject=(target.id,))

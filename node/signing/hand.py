@@ -69,14 +69,17 @@ def passphrase_from(file: Path | None) -> Passphrase:
         if file is not None:
             data, shared = read_file(file, PASSPHRASE_FILE_BYTES_MAX)
             if shared:
-                raise ConfigError(f"{file}: other users can read this passphrase: chmod 600 {file}")
+                raise ConfigError(
+                    f"The passphrase file {file} is accessible to other users. To fix this, run:",
+                    command=f"chmod 600 {file}",
+                )
             return data.rstrip(b"\r\n")
         if not sys.stdin.isatty():
             raise ConfigError(
-                f"{key}: this key is encrypted, and there is no terminal to ask: give its passphrase with "
-                "--passphrase-file"
+                f"The key {key} is encrypted, and there is no terminal to prompt for its passphrase. Provide"
+                " the passphrase with --passphrase-file."
             )
-        return getpass.getpass(f"Passphrase of {key}: ").encode()
+        return getpass.getpass(f"Passphrase for {key}: ").encode()
 
     return ask
 
@@ -135,8 +138,8 @@ class Hand:
         """Raises: ConfigError: there is no home, as can happen at the default path of a command without `--home`."""
         if not self.home.config.exists():
             raise ConfigError(
-                f"{self.home.path} is not a node directory: name one with --home DIR or COMITY_HOME, or make one with"
-                " `comity node init`"
+                f"{self.home.path} is not a node directory. Specify one with --home DIR or COMITY_HOME, or"
+                " create one with `comity node init`."
             )
 
     def coalition(self) -> CoalitionFile:
@@ -146,7 +149,8 @@ class Hand:
         self.require_made()
         if not self.home.coalition.exists():
             raise ConfigError(
-                f"{self.home.path} belongs to no coalition yet; `comity coalition join FILE` makes it a member"
+                f"{self.home.path} doesn't belong to any coalition yet. To join one, run `comity coalition"
+                " join FILE`."
             )
         return read_coalition(self.home.coalition)
 
@@ -154,7 +158,7 @@ class Hand:
         """Raises: ConfigError: as `coalition`."""
         coalition = self.coalition().coalition
         if coalition is None:
-            raise ConfigError(f"{self.home.coalition}: the coalition is not founded yet")
+            raise ConfigError(f"The coalition in {self.home.coalition} has not been created yet.")
         return coalition
 
     def domains(self) -> frozenset[str]:
@@ -198,8 +202,8 @@ class Hand:
             return Author(self.config().member, path, salt_secret(self.home), coalition=coalition)
         if not path.exists():
             raise ConfigError(
-                f"{path}: the organization's key is not here: say where it is, with --organization-key FILE, or"
-                " with its pkcs11: or command: address"
+                f"The organization key was not found at {path}. Use --organization-key to specify the key"
+                " file, or a pkcs11: or command: key address."
             )
         return author_from_key(path, self.config().member, coalition=coalition, passphrase=self.passphrase)
 
@@ -252,7 +256,7 @@ class Hand:
             passphrase=self.passphrase,
         )
         if author.signer.public != body.key:
-            raise ConfigError(f"{key}: this is not the key that the credential of {body.subject} names")
+            raise ConfigError(f"The key {key} doesn't match the credential for {body.subject}.")
         return author
 
     def credential(self, named: str) -> SignedRecord:
@@ -298,7 +302,7 @@ class Hand:
             return text
         if len(text) < PREFIX_MIN or len(text) > 2 * DIGEST_BYTES or not _HEX.issuperset(text):
             raise ConfigError(
-                f"{text!r} is not an id: give 64 hex digits, or at least the first {PREFIX_MIN}"
+                f"{text!r} is not a valid ID. Specify all 64 hex digits, or at least the first {PREFIX_MIN}."
             )
         held = self.reader().ids(text)
         matches = [row for row in held if not kinds or row["kind"] in kinds]
@@ -306,13 +310,16 @@ class Hand:
         if len(matches) == 1:
             return str(matches[0]["id"])
         if matches:
-            raise ConfigError(f"{len(matches)} ids begin with {text}: give more digits")
+            raise ConfigError(
+                f"The ID prefix {text} is ambiguous, because it matches {len(matches)} records. Specify more"
+                " digits."
+            )
         if held:
             raise ConfigError(
-                f"{text} is the beginning of the id of {with_article(held[0]['kind'])},"
-                f" but {with_article(wanted)} is needed here"
+                f"The ID prefix {text} matches {with_article(held[0]['kind'])}, but {with_article(wanted)}"
+                " is required."
             )
-        raise ConfigError(f"this node holds no {wanted} whose id begins with {text}")
+        raise ConfigError(f"This node has no {wanted} with an ID that starts with {text}.")
 
     def record(self, named: str, *kinds: str) -> SignedRecord:
         """A record, by its file or by its id at the local node, which may be shortened.
@@ -327,14 +334,16 @@ class Hand:
         if is_id(named) or is_prefix(named):
             whole = self.id_of(named, *kinds)
             answer = self.reader().record(whole)
-            record = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} of the node")
+            record = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} from the node")
             if record.id.hex() != whole:
-                raise ConfigError(f"the node answered with another record than {whole[:16]}")
+                raise ConfigError(
+                    f"The node returned a different record than the one requested ({whole[:16]})."
+                )
             return record
         if not Path(named).exists() and "/" not in named and "." not in named:
             raise ConfigError(
-                f"{named}: this file does not exist, and it is not an id: an id has 64 hex digits, of which at least "
-                f"the first {PREFIX_MIN} are needed"
+                f"{named} is neither an existing file nor a valid ID. An ID has 64 hex digits, and you must"
+                f" specify at least the first {PREFIX_MIN}."
             )
         data, _ = read_file(Path(named), RECORD_BYTES_MAX)
         return decoded(data, named)
@@ -359,8 +368,12 @@ class Hand:
         while has_process(self.home.path) and not is_listening(self.home.path):
             if time.monotonic() > end:
                 raise NodeStartingError(
-                    f"the node of {self.home.path} is still starting after {STARTING_S:g} s, and may lack this change",
-                    hint="wait with `comity node status --until quorum`, and repeat this command",
+                    f"The node in {self.home.path} is still starting after {STARTING_S:g} seconds and may"
+                    " not have picked up this change.",
+                    hint=(
+                        "Wait for the node with `comity node status --until quorum`, then run this command"
+                        " again."
+                    ),
                 )
             time.sleep(LOOK_EVERY_S)
 
@@ -415,7 +428,7 @@ def write_record(out: Path, record: SignedRecord) -> None:
         ConfigError: the file exists already, or cannot be written.
     """
     if out.exists():
-        raise ConfigError(f"{out}: this file exists already; choose another name")
+        raise ConfigError(f"{out} already exists. Choose a different file name.")
     write_file(out, record.encoded(), mode=PUBLIC)
 
 
@@ -426,7 +439,7 @@ def decoded(data: bytes, source: str) -> SignedRecord:
     try:
         return decode_record(data)
     except DecodeError as exc:
-        raise ConfigError(f"{source}: this is not a signed record: {exc}") from exc
+        raise ConfigError(f"{source}: not a valid signed record: {exc}") from exc
 
 
 def credential_body(record: SignedRecord) -> Credential:
@@ -440,13 +453,13 @@ def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
     """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
     from comity.protocol.writing.body_decoding import decode_body
 
-    name = f"record {record.id.hex()[:16]}"
+    name = f"Record {record.id.hex()[:16]}"
     try:
         body: Form = decode_body(record)
     except DecodeError as exc:
         raise ConfigError(f"{name} is not {wanted}: {exc}") from exc
     if not isinstance(body, form):
-        raise ConfigError(f"{name} is not {wanted}, but a record of kind {record.header.kind}")
+        raise ConfigError(f"{name} is of kind {record.header.kind}, but {wanted} is required.")
     return body
 
 
@@ -471,10 +484,12 @@ def whole_subject(member: str, text: str) -> str:
     whole = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
     if not has_form(whole, SpiffeId):
         raise ConfigError(
-            f"{text!r} is not a subject: write e.g. `operator/7f3a`, in lower case and without a person's name"
+            f"Invalid subject {text!r}. Use a lowercase identifier that doesn't contain a person's name,"
+            " such as `operator/7f3a`."
         )
     if member_of(whole) != member:
         raise ConfigError(
-            f"{whole} does not belong to {member}, and an organization issues credentials only to its own people"
+            f"{whole} doesn't belong to {member}. An organization can issue credentials only to its own"
+            " subjects."
         )
     return whole

@@ -40,21 +40,21 @@ class KnownNames:
     patterns: tuple[str, ...]
 
     def class_warnings(self, names: Iterable[str]) -> list[str]:
-        return _unknown_name_warnings("class", "the taxonomy in force", names, self.classes)
+        return _unknown_name_warnings("class", "the active taxonomy", names, self.classes)
 
     def purpose_warnings(self, names: Iterable[str]) -> list[str]:
         return _unknown_name_warnings(
-            "purpose", "any policy in force", (name for name in names if name), self.purposes
+            "purpose", "any active policy", (name for name in names if name), self.purposes
         )
 
     def data_class_warnings(self, names: Iterable[str]) -> list[str]:
         """Warnings about data classes that no policy in force gives to an asset. `*` stands for all others."""
         return _unknown_name_warnings(
-            "data class", "any policy in force", (name for name in names if name != "*"), self.data_classes
+            "data class", "any active policy", (name for name in names if name != "*"), self.data_classes
         )
 
     def asset_warnings(
-        self, patterns: Iterable[str], where: str = "any policy in force", *, near_only: bool = False
+        self, patterns: Iterable[str], where: str = "any active policy", *, near_only: bool = False
     ) -> list[str]:
         """Warnings about whole asset patterns that no member writes, or that no policy covers.
 
@@ -97,8 +97,8 @@ def _unknown_name_warnings(what: str, where: str, names: Iterable[str], known: I
         if name in choices:
             continue
         near = difflib.get_close_matches(name, choices, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"there are {first_of(choices) or 'none'}"
-        warnings.append(f"no {what} {name} is in {where}: {hint}")
+        hint = f"did you mean {near[0]}?" if near else f"valid choices: {first_of(choices) or 'none'}"
+        warnings.append(f"{what} {name} was not found in {where}; {hint}")
     return warnings
 
 
@@ -128,7 +128,12 @@ def wanted_purpose_warnings(hand: Hand, purpose: str) -> list[str]:
         return []
     near = difflib.get_close_matches(purpose, sorted(names))
     listed = first_of([*near, *sorted(names.difference(near))])
-    return [f"no policy and no credential in force names the purpose {purpose!r:.80}; there are {listed}"]
+    return [
+        (
+            f"purpose {purpose!r:.80} was not found in any active policy or credential; known purposes:"
+            f" {listed}"
+        )
+    ]
 
 
 def unknown_person(hand: Hand, person: str) -> list[str]:
@@ -137,7 +142,7 @@ def unknown_person(hand: Hand, person: str) -> list[str]:
     if not person or any(subject == person or subject.endswith(f"/{person}") for subject in subjects):
         return []
     names = sorted({subject.removeprefix("spiffe://").partition("/")[2] for subject in subjects})
-    return _unknown_name_warnings("person or agent", "any credential here", (person,), names)
+    return _unknown_name_warnings("person or agent", "any credential on this node", (person,), names)
 
 
 def _of_node(coalition: Coalition) -> KnownNames:

@@ -35,10 +35,12 @@ def realm_named(name: str) -> str:
     realm = f"preview/{name}"
     if not has_form(realm, Realm):
         raise ConfigError(
-            f"{name!r:.80} is not the name of a preview: write lower-case letters, digits and hyphens, such as pr-12"
+            f"Invalid preview name {name!r:.80}. Use lowercase letters, digits, and hyphens, such as pr-12."
         )
     if realm in APART:
-        raise ConfigError(f"{name} is an execution mode, not a preview: choose another name")
+        raise ConfigError(
+            f"The name {name} is reserved for an execution mode. Choose a different name for the preview."
+        )
     return realm
 
 
@@ -71,12 +73,14 @@ def passed_preview(hand: Hand, realm: str) -> PassedPreview:
         # The node lists the newest first. An earlier intent for the same work does not count.
         by_slots.setdefault(slots, request)
     if not by_slots:
-        raise ConfigError(f"nothing was asked for in {realm}, so nothing has passed")
+        raise ConfigError(f"{realm} has not passed, because no steps have been submitted in it.")
     code = str(next(iter(by_slots.values()))["intent"]["body"]["code"]["digest"])
     newest = [request for request in by_slots.values() if request["intent"]["body"]["code"]["digest"] == code]
     revoked_ones = {row["credential"] for row in reader.credentials() if row["state"] == "revoked"}
     if any(request["intent"]["body"]["credential"] in revoked_ones for request in newest):
-        raise ConfigError(f"{realm} has ended, and its versions no longer count: start it and run it again")
+        raise ConfigError(
+            f"{realm} has ended, so its versions are no longer valid. Start the preview and run it again."
+        )
     problems = [problem for request in newest for problem in _problems(request)]
     if problems:
         raise ConfigError(f"{realm} has not passed: {'; '.join(problems)}")
@@ -85,7 +89,8 @@ def passed_preview(hand: Hand, realm: str) -> PassedPreview:
     installed = {str(entry["distributions"]) for entry in evidence}
     if not installed:
         raise ConfigError(
-            f"the steps of {realm} have not measured their code, so production cannot be compared"
+            f"The steps in {realm} did not record measurements of their code, so there is nothing to compare"
+            " production runs with."
         )
     return PassedPreview(
         tuple(work["record"] for work in versions)[:SEEN_MAX],
@@ -172,14 +177,16 @@ def preview_contents(hand: Hand, realm: str, folders: Sequence[Path]) -> Preview
 def _folder_of(folder: Path, realm: str) -> Path:
     if not folder.is_dir():
         raise ConfigError(
-            f"{folder}: there is no such folder. Name the folder that your IO manager has for production"
+            f"The directory {folder} does not exist. Specify the directory that your IO manager uses for"
+            " production."
         )
     path = folder
     for part in (APART_FOLDER, *realm.split("/")):
         path /= part
         if path.is_symlink():
             raise ConfigError(
-                f"{path} is a link, and what it leads to may be production's: delete it yourself"
+                f"{path} is a symlink and may point to production data, so Comity won't delete it. Delete it"
+                " manually."
             )
     return path
 
@@ -215,4 +222,6 @@ def end(hand: Hand, left: PreviewContents, organization_key: KeyName | None) -> 
         try:
             shutil.rmtree(folder)
         except OSError as exc:
-            raise ConfigError(f"{folder} cannot be deleted: {exc.strerror}. Run the command again") from exc
+            raise ConfigError(
+                f"Can't delete {folder} ({exc.strerror}). Fix the problem, then run the command again."
+            ) from exc

@@ -75,19 +75,23 @@ def owner_policy_record(author: Author, consents: Sequence[str], rules: Path | N
     entries = sorted((_consent(text) for text in consents), key=lambda entry: entry.data_class)
     classes = [entry.data_class for entry in entries]
     if len(set(classes)) != len(classes):
-        raise ConfigError("--consent names a data class twice: name it once")
+        raise ConfigError(
+            "The same data class was passed to --consent more than once. Specify each class only once."
+        )
     text = ""
     if rules is not None:
         text = read_rules(rules)
         if len(text.encode()) > OWNER_RULES_BYTES_MAX:
             raise ConfigError(
-                f"{rules}: the rules have {len(text.encode())} bytes, and those of an owner may have at most "
-                f"{OWNER_RULES_BYTES_MAX}"
+                f"The rules in {rules} are {len(text.encode())} bytes long, but an owner's rules are limited"
+                f" to {OWNER_RULES_BYTES_MAX} bytes."
             )
         try:
             compile_rules(text)
         except DecodeError as exc:
-            raise ConfigError(f"{rules}: {exc}; `comity policy lint {rules}` says more") from exc
+            raise ConfigError(
+                f"The rules in {rules} don't compile (run `comity policy lint {rules}` for details): {exc}"
+            ) from exc
     body = OwnerPolicy(salt=NO_SALT, consents=tuple(entries), rules=text)
     return author.write("owner_policy", body, now(), name=OWNER_POLICY_NAME, number=sequence_number())
 
@@ -118,16 +122,19 @@ def owner_rules_warnings(hand: Hand, rules: Path | None) -> list[str]:
 
 
 def _consent(text: str) -> Consent:
-    wanted = "CLASS=live or CLASS=standing:DAYS, e.g. released=standing:90; * stands for every other class"
+    wanted = (
+        "CLASS=live or CLASS=standing:DAYS, such as released=standing:90. Use * as the class to match all"
+        " other classes."
+    )
     name, _, terms = text.partition("=")
     mode, _, days = terms.partition(":")
     if name != "*" and not has_form(name, ClassName):
-        raise ConfigError(f"--consent {text!r}: {name!r} is not a data class; write {wanted}")
+        raise ConfigError(f"--consent {text!r}: {name!r} is not a valid data class. Expected {wanted}")
     if mode == "live" and not days:
         return Consent(data_class=name, mode="live")
     if mode == "standing" and days.isdecimal() and 1 <= int(days) <= STANDING_DAYS_MAX:
         return Consent(data_class=name, mode="standing", until=now() + int(days) * DAY_S)
-    raise ConfigError(f"--consent {text!r}: write {wanted}")
+    raise ConfigError(f"Invalid --consent {text!r}. Expected {wanted}")
 
 
 def described(signed: SignedRecord) -> dict[str, Any]:

@@ -36,8 +36,13 @@ def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list
     epoch = epoch_of(hand.coalition().epochs[-1])
     if member in epoch.publishers:
         return platform_caveats(kind, engine_for(epoch.engines, ENGINES)[1]) if kind else []
-    listed = f"the coalition does not list {member} as a publisher of reference values"
-    return [f"no policy can ask for it: {listed} (`comity coalition new --publisher`)"]
+    listed = f"the coalition doesn't list {member} as a publisher of reference values"
+    return [
+        (
+            f"Policies can't use this record, because {listed}. Publishers are set with `comity coalition"
+            " new --publisher`."
+        )
+    ]
 
 
 def reference_record(
@@ -59,7 +64,7 @@ def reference_record(
         ConfigError: no measurements are given, or one of them is malformed.
     """
     if not (distributions and code) and (machines is None or distributions or code or locks):
-        raise ConfigError("give at least one --distributions and one --code, or --from-intent")
+        raise ConfigError("Specify at least one --distributions and one --code, or use --from-intent.")
     body = ReferenceValues(
         salt=NO_SALT,
         distributions=_digests(distributions),
@@ -90,7 +95,8 @@ class Machines:
 
         if not self.platforms and (self.firmware or self.images or not self.roots):
             raise ConfigError(
-                f"no {self.kind} platform is named: give --platform, or an intent with such evidence"
+                f"No {self.kind} platform was specified. Use --platform, or specify an intent that includes"
+                f" {self.kind} evidence."
             )
         require_firmware(self.kind, self.firmware)
         return msgspec.structs.replace(
@@ -107,7 +113,10 @@ def _roots_in(path: Path) -> list[bytes]:
     from comity.attestation.evidence.verifying import roots_in
 
     if not (roots := roots_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])):
-        raise ConfigError(f"{path} has no certificate of a root: give one that names itself as its issuer")
+        raise ConfigError(
+            f"{path} doesn't contain a root certificate. Provide a certificate whose issuer is the same as"
+            " its subject."
+        )
     return list(roots)
 
 
@@ -122,10 +131,13 @@ def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) ->
     data = read_file(path, ENDORSEMENT_BYTES_MAX)[0]
     if not is_endorsement(kind, data):
         raise ConfigError(
-            f"{path} is damaged, or has no certificate, revocation list or collateral for {kind}"
+            f"{path} is corrupted, or contains no certificate, revocation list, or collateral for {kind}."
         )
     if b"PRIVATE KEY-----" in data:
-        raise ConfigError(f"{path} has a private key, and every member would get the file: take the key out")
+        raise ConfigError(
+            f"{path} contains a private key, and this file would be sent to every member. Remove the key"
+            " from the file."
+        )
     at, media_type = now(), "application/octet-stream"
     body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
     return author.write("endorsement", body, at)
@@ -137,7 +149,7 @@ def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
             sorted({msgspec.convert(bytes.fromhex(t), Digest, builtin_types=(bytes,)) for t in texts})
         )
     except (ValueError, msgspec.ValidationError) as exc:
-        raise ConfigError("a measurement has to be a digest of 64 hex digits") from exc
+        raise ConfigError("Each measurement must be a digest of 64 hex digits.") from exc
 
 
 def measured_for(hand: Hand, intent: str) -> dict[str, Any]:
@@ -151,7 +163,7 @@ def measured_for(hand: Hand, intent: str) -> dict[str, Any]:
     evidence: Any = shown.get("evidence") or []
     if not evidence:
         raise ConfigError(
-            f"the intent {intent[:16]} has no evidence of its context, so there is nothing to take over: give "
-            "--distributions and --code"
+            f"Intent {intent[:16]} has no evidence about where it ran, so there are no measurements to copy."
+            " Specify --distributions and --code instead."
         )
     return dict(evidence[0])

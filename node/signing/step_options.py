@@ -63,9 +63,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
         try:
             form = msgspec.json.decode(data, type=StepForm)
         except msgspec.DecodeError as exc:
-            raise ConfigError(
-                f"{file}: this is not a step in the form that the local API takes: {exc}"
-            ) from exc
+            raise ConfigError(f"{file} is not a valid step request for the local API: {exc}") from exc
     columns = list(words.columns) if words.columns else None
     named = [
         OutputForm(asset, key or words.partition, columns, reversible=True, isolates=True)
@@ -73,7 +71,7 @@ def step_form(file: Path | None, words: StepOptions) -> StepForm:
     ]
     outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
     if not outputs:
-        raise ConfigError("the step has no output: name it with --asset ASSET, or give --step FILE")
+        raise ConfigError("The step has no outputs. Specify one with --asset ASSET, or use --step FILE.")
     ticket, run, job = form.ticket, words.run, words.job
     if words.ticket is not None:
         data = read_file(words.ticket, RECORD_BYTES_MAX)[0]
