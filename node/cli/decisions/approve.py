@@ -33,7 +33,16 @@ if TYPE_CHECKING:
 app = new_app()
 
 HoursOption = Annotated[
-    int, number(1, 168, "Hours for which the approval is valid. An intent is open for a week.")
+    int, number(1, 168, "Number of hours until the approval expires. An intent stays open for one week.")
+]
+DeclineOption = Annotated[
+    str | None,
+    option(
+        "REASON",
+        "Decline the intent instead of approving it. The reason must be a single line and is shown to"
+        " the requester.",
+        "--decline",
+    ),
 ]
 
 
@@ -50,36 +59,34 @@ def approve(
     key: PersonKeyOption,
     credential: PersonCredentialOption,
     hours: HoursOption = 168,
-    yes: Annotated[bool, flag("--yes", "Sign without asking. Needed if there is no terminal.")] = False,
-    decline: Annotated[
-        str | None,
-        option(
-            "REASON",
-            "Decline the approval for this reason, in one line. The requester is told the reason.",
-            "--decline",
-        ),
-    ] = None,
+    yes: Annotated[
+        bool,
+        flag("--yes", "Sign without prompting for confirmation. Required when not running in a terminal."),
+    ] = False,
+    decline: DeclineOption = None,
     withdraw: Annotated[
-        bool, flag("--withdraw", "Withdraw your earlier answer: the approval, or that you declined it.")
+        bool, flag("--withdraw", "Withdraw your earlier approval or decline of this intent.")
     ] = False,
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
     """Approve or decline an intent with your own key.
 
-    The command fetches the intent from the local node and shows it. Your signature covers exactly what is shown. The
-    node sends it to the author of the intent. An approval of your own intent, or of an intent of your delegates, does
-    not count.
+    An intent is a step's request to run. The command fetches the intent from the local node and displays it,
+    and your signature covers exactly what is displayed. The node then sends your response to the intent's
+    author. You cannot approve your own intents or those of anyone you have delegated to: such approvals are
+    ignored.
 
-    If you decline, nothing is decided: the requester is told the reason, and somebody else may still approve. If you
-    withdraw an approval, past decisions stay valid, but a permit that needed the approval cannot be started any more.
+    Declining does not refuse the intent. The requester sees your reason, and someone else can still approve
+    it. If you withdraw an approval, past decisions remain valid, but no new work can start under a permit
+    that required the approval.
     """
     from comity.node.signing.asking import approval_notes, shown_intent
 
     hand = at.hand(passphrase_file)
     intent_id = hand.id_of(intent, "intent")
     if withdraw and decline is not None:
-        raise ConfigError("--decline and --withdraw exclude each other: choose one")
+        raise ConfigError("--decline and --withdraw cannot be used together.")
     if withdraw:
         _withdraw_answers(hand, intent_id, key, credential, out, as_json=at.as_json)
         return
@@ -87,8 +94,8 @@ def approve(
     shown = shown_intent(hand.reader().intent(intent_id), signed_intent)
     if newer := shown.get("replaced_by"):
         raise ConfigError(
-            f"nothing was signed: intent {intent_id[:16]} was replaced, because its run has asked anew. The request"
-            f" that counts now is {newer}. Run this command with that id"
+            f"Nothing was signed. Intent {intent_id[:16]} was replaced because its run submitted a new"
+            f" request. Rerun this command with the new intent ID: {newer}"
         )
     held = _credential_for(hand, credential, signed_intent)
     holder = hand.holder(key, held)
@@ -102,11 +109,11 @@ def approve(
             Console().print(f"  Note: {note}")
     if not yes and not at.can_ask:
         raise ConfigError(
-            "nothing was signed, because nobody can be asked here: read the intent (comity intent show ID), then "
-            "add --yes"
+            "Nothing was signed, because Comity cannot prompt for confirmation here. Review the intent with"
+            " `comity intent show ID`, then rerun this command with --yes."
         )
     if not yes:
-        require_yes("Approve this?" if decline is None else "Decline to approve this?")
+        require_yes("Approve this intent?" if decline is None else "Decline this intent?")
     done = hand.deliver(_signed_answer(holder, signed_intent, hours, decline), out, publish=out is None)
     done |= {"intent": intent_id, "notes": notes}
     _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
@@ -123,7 +130,8 @@ def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecor
     if hand.home.has_several:
         name = hand.within(intent.header.coalition).coalition().name
         raise ConfigError(
-            f"the intent is of the coalition {name}, and the holder of {named} has no credential there"
+            f"The intent belongs to the coalition {name}, but the holder of {named} has no credential in"
+            " that coalition."
         )
     return credentials[0]
 
@@ -145,12 +153,12 @@ def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_j
     what, record = "declined" if declined else "approval", done["record"]
     problem_of = _decline_problem if declined else _approval_problem
     problem = problem_of(hand, done["intent"], record) if out is None else ""
-    recipients = f", told {', '.join(done['told'])}" if done.get("told") else ""
+    recipients = f", sent to {', '.join(done['told'])}" if done.get("told") else ""
     written = f", written to {out}" if out is not None else ""
     begins = "Signed" if problem else "Declined:" if declined else "Approved:"
     lines = [f"{begins} {record}{recipients}{written}"]
     if problem:
-        lines.append(f"It changes nothing: {problem}.")
+        lines.append(f"This record has no effect: {problem}.")
     show_lines(done | {what: record, "problem": problem}, as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
@@ -165,7 +173,8 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
     counts = {(row["key"], row["credential"]) for row in helps}
     if (key, credential) in counts:
         raise ConfigError(
-            "this key has approved the intent, and the approval counts: withdraw it first, with --withdraw"
+            "This key already has a valid approval for the intent. Withdraw the approval with --withdraw"
+            " before you decline."
         )
 
 
@@ -174,7 +183,7 @@ def _approval_problem(hand: Hand, intent_id: str, approval: str) -> str:
     shown = hand.reader().intent(intent_id)
     # The run may have asked anew while the person was reading.
     if newer := shown.get("replaced_by"):
-        return f"the request was replaced, and intent {newer} counts now"
+        return f"the request has been replaced by intent {newer}"
     if shown["standing"] == "withdrawn":
         return "the request was withdrawn"
     return next((row["why"] for row in shown["approvals"] if row["approval"] == approval), "")
@@ -185,7 +194,7 @@ def _decline_problem(hand: Hand, intent_id: str, declined: str) -> str:
     shown = hand.reader().intent(intent_id)
     if any(declined in row["records"] for row in shown["declined"]):
         return ""
-    return "no intent here waits for an approval that this credential could give"
+    return "no intent on this node is waiting for an approval that this credential could provide"
 
 
 def _withdraw_answers(
@@ -207,18 +216,19 @@ def _withdraw_answers(
     ]
     if not answers:
         raise ConfigError(
-            f"this key has no approval of {intent_id[:16]} that counts now, and has not declined it: there is "
-            "nothing to withdraw"
+            f"Nothing to withdraw. This key has no valid approval for intent {intent_id[:16]} and has not"
+            " declined it."
         )
     if out is not None and len(answers) > 1:
         raise ConfigError(
-            f"there are {len(answers)} records to withdraw, and --out writes only one: leave it out"
+            f"There are {len(answers)} records to withdraw, but --out can write only one. Rerun the command"
+            " without --out."
         )
     revocations, lines = list[Any](), list[str]()
     for what, named, ids in answers:
         done = hand.deliver(withdrawal(holder, *ids), out, publish=out is None)
         revocations.append(done | {what: named})
-        where = f"written to {out}" if out else f"told {', '.join(done['told']) or 'nobody else'}"
-        answer = "approval" if what == "approval" else "declined approval"
-        lines.append(f"Withdrew the {answer} {named} by {done['record']}, {where}")
+        where = f"written to {out}" if out else f"sent to {', '.join(done['told']) or 'no other member'}"
+        answer = "approval" if what == "approval" else "decline"
+        lines.append(f"Withdrew {answer} {named} (revocation {done['record']}), {where}")
     show_lines({"intent": intent_id, "withdrawn": revocations}, as_json, *lines)

@@ -19,16 +19,14 @@ app = new_app()
 def cause(
     code: Annotated[
         str | None,
-        argument(
-            "CODE", "The code of a cause, a need, a decline or an error. Without it, all codes are listed."
-        ),
+        argument("CODE", "A cause, requirement, decline, or error code. If omitted, all codes are listed."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Explain a code: its meaning, who can fix it, and how.
+    """Explain what a reason code means, who can fix the problem, and how.
 
-    The command needs no node and no network. If a code belongs to a policy's own rule, ask the author of the policy,
-    or see comity coalition show --full.
+    This command works offline and does not need a node. Policies can also define codes in their own rules.
+    For those codes, ask the policy's author or run `comity coalition show --full`.
     """
     from comity.node.messages.catalogue import near, pages
 
@@ -38,13 +36,13 @@ def cause(
         return
     listed = pages().get(code, ())
     if not listed:
-        close = ", ".join(near(code))
+        close = " or ".join(near(code))
         raise Refused(
             "not_found",
-            f"Comity itself has no code {code!r:.80}",
+            f"{code!r:.80} is not a built-in Comity code.",
             404,
-            (f"the nearest is {close}; " if close else "")
-            + "the codes of a policy's rules are in `comity coalition show --full`",
+            (f"Did you mean {close}? " if close else "")
+            + "To see the codes defined by a policy's rules, run `comity coalition show --full`.",
         )
     value = {"code": code, "families": list(map(plain_page, listed))}
 
@@ -82,7 +80,7 @@ def _say_page(out: Console, page: CausePage) -> None:
     from comity.node.messages.catalogue import FAMILIES
     from comity.node.messages.sentences import example_of
 
-    effect = f"; it {page.effect}" if page.effect in ("refuses", "defers") else ""
+    effect = f"; {page.effect} the step" if page.effect in ("refuses", "defers") else ""
     out.print(f"{page.code} ({FAMILIES[page.family]}{effect})")
     out.print(f"  {page.meaning}")
     for line in example_of(page):
@@ -90,7 +88,7 @@ def _say_page(out: Console, page: CausePage) -> None:
     out.print(f"  Who can fix it: {page.who}.")
     out.print(f"  {page.how}")
     if page.retryable is not None:
-        out.print("  A retry may help." if page.retryable else "  A retry alone does not help.")
+        out.print("  Retrying may help." if page.retryable else "  Retrying alone will not help.")
     for line in page.commands:
         out.print(f"    {line}")
     if page.related:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from comity.node.signing.code_reviews import AssetSource, CodeSelection, StatementOptions
     from comity.node.signing.hand import Hand
 
-app = new_app("code", "Review code, sign as its author, and show who did.")
+app = new_app("code", "Sign code reviews and authorship statements, and show who has signed them.")
 
 FILES_SHOWN_MAX: Final = 20
 """Files of one asset that are printed. `--json` has all."""
@@ -39,25 +39,27 @@ NamesArgument = Annotated[
     list[str],
     argument(
         "ASSET...",
-        "Assets, patterns, or '*' for all of the checkout. Name a partner's asset with its member. Or the id of an"
-        " intent, for its outputs or for an agent's SQL.",
+        "Asset names, patterns, or '*' for every asset in the checkout. Prefix a partner's asset with its"
+        " member name. You can also pass an intent ID to select that intent's outputs or an agent's SQL.",
     ),
 ]
-CheckoutOption = Annotated[Path, option("DIR", "Your checkout of the project.", "--checkout")]
+CheckoutOption = Annotated[Path, option("DIR", "Path to your checkout of the project.", "--checkout")]
 FilesOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "A file that defines the assets, if the search does not find it. For an agent's SQL that its node does not"
-        " give: the output of `comity intent show --json` there.",
+        "A file that defines the assets, in case it is not found automatically. If an agent's node does not"
+        " provide the agent's SQL, run `comity intent show --json` on that node and pass the output here.",
         "--file",
     ),
 ]
 CommandOption = Annotated[
     str,
-    option("COMMAND", "The command that `comity exec` runs. Give its intent file with --file.", "--command"),
+    option("COMMAND", "The command that `comity exec` runs. Pass its intent file with --file.", "--command"),
 ]
-YesOption = Annotated[bool, flag("--yes", "Sign without asking. Needed if there is no terminal.")]
+YesOption = Annotated[
+    bool, flag("--yes", "Sign without prompting for confirmation. Required when not running in a terminal.")
+]
 
 
 @command(
@@ -77,29 +79,40 @@ def review(
     words: CommandOption = "",
     days: DaysOption = 90,
     author: Annotated[
-        list[str] | None, option("ID", "An author who has not signed, such as agent/coder.", "--author")
+        list[str] | None,
+        option(
+            "ID", "An author who has not signed an authorship statement, such as agent/coder.", "--author"
+        ),
     ] = None,
     forge_author: Annotated[
-        list[str] | None, option("NAME", "For CI: an author, as the forge recorded.", "--forge-author")
+        list[str] | None,
+        option(
+            "NAME", "For CI: an author, as recorded by your code host (such as GitHub).", "--forge-author"
+        ),
     ] = None,
     forge_reviewer: Annotated[
-        list[str] | None, option("NAME", "For CI: a reviewer, as the forge recorded.", "--forge-reviewer")
+        list[str] | None,
+        option(
+            "NAME", "For CI: a reviewer, as recorded by your code host (such as GitHub).", "--forge-reviewer"
+        ),
     ] = None,
     revision: Annotated[str, option("SHA", "For CI: the commit that was reviewed.", "--revision")] = "",
     yes: YesOption = False,
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Sign that you have reviewed the code of some assets. The review covers every run of that code until it ends.
+    """Sign a statement that you have reviewed the code of one or more assets.
 
-    The command computes the code digests from your checkout, and runs none of its code. It shows the files, the
-    authors, and the changes since the last review. It refuses a review that would not count, such as one of your own
-    code. With a pattern, such assets are left out.
+    The review covers every run of that code until the review expires. The command computes the code digests
+    from your checkout without running any of the code. It shows the files, the authors, and the changes since
+    the last review. It rejects a review that would be invalid, such as a review of your own code. If you pass
+    a pattern, it skips those assets instead.
 
-    CI signs under a credential of the kind automation, and says what its forge recorded. The record has the revision
-    and the numbers of authors and reviewers, and none of their names.
+    In CI, sign with an automation credential and report what your code host recorded. The signed record
+    contains the revision and the number of authors and reviewers, but not their names.
 
-    If a request waits with other code than the checkout has, the command says so before it asks.
+    If a pending request uses code that differs from your checkout, the command tells you before it prompts
+    for confirmation.
     """
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions, forge_parameters
 
@@ -122,10 +135,10 @@ def author(
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Sign that you wrote the code of some assets, as a person or as an agent.
+    """Sign a statement that you, as a person or an agent, wrote the code of one or more assets.
 
-    Code counts as an agent's unless a person of its organization has signed as its author, and no agent has. An author
-    cannot review that code.
+    Code is treated as agent-written unless a person in the code's organization has signed as its author and
+    no agent has. Authors cannot review their own code.
     """
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions
 
@@ -145,7 +158,8 @@ def _sign(
             Console().print(f"Note: {note}")
     if not yes and not at.can_ask:
         raise ConfigError(
-            "nothing was signed, because nobody can be asked here: read the code (comity code show), then add --yes"
+            "Nothing was signed, because Comity cannot prompt for confirmation here. Inspect the code with"
+            " `comity code show`, then rerun this command with --yes."
         )
     if not yes:
         require_yes(
@@ -153,9 +167,11 @@ def _sign(
         )
     done, problems = sign(plan, signing)
     lines = [
-        f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}: {statement['record']}, for"
-        f" {statement['assets']} until {when(statement['not_after'])}"
-        + (f", told {', '.join(statement['told'])}" if statement.get("told") else "")
+        (
+            f"{'Reviewed' if signing.claim == 'reviewed' else 'Signed as the author'}:"
+            f" {statement['record']}, for {statement['assets']}, valid until {when(statement['not_after'])}"
+        )
+        + (f", sent to {', '.join(statement['told'])}" if statement.get("told") else "")
         + (f", written to {statement['file']}" if "file" in statement else "")
         for statement in done
     ]
@@ -166,7 +182,7 @@ def _sign(
         "notes": [*plan.notes, *filter(None, (piece.look.get("note") for piece in plan.pieces))],
         "problem": problem,
     }
-    show_lines(value, at.as_json, *lines, *(f"It changes nothing: {why}." for why in problems))
+    show_lines(value, at.as_json, *lines, *(f"This statement has no effect: {why}." for why in problems))
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -179,9 +195,9 @@ def show_code(
     file: FilesOption = None,
     words: CommandOption = "",
 ) -> None:
-    """Show the digest, the files, the authors and the reviews of the code in a checkout or in an intent.
+    """Show the digest, files, authors, and reviews of the code in a checkout or an intent.
 
-    Without a node, the command shows only the digests and the files of the checkout.
+    If no node is available, the command shows only the digests and files of the checkout.
     """
     from comity.node.signing.code_reviews import CodeSelection, pieces_shown
 
@@ -198,18 +214,18 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
         out.print(f"{look['asset']}: code {look['digest'] or 'unknown'}{where}")
         if (files := look["files"]) is not None:
             hidden, names = len(files) - FILES_SHOWN_MAX, ", ".join(map(named, files[:FILES_SHOWN_MAX]))
-            more = f", and {hidden} more (--json)" if hidden > 0 else ""
+            more = f", and {hidden} more (use --json to list all)" if hidden > 0 else ""
             out.print(f"  {counted(len(files), 'file')}: {names}{more}")
         if "said" not in look:
-            out.print("  authors and reviews: unknown without a node")
+            out.print("  authors and reviews: unknown, because no node is available")
             continue
-        agent = "; the code counts as an agent's" if look["by_agent"] else ""
+        agent = "; the code is treated as agent-written" if look["by_agent"] else ""
         out.print(
-            f"  authors: {', '.join(look['authors']) or 'nobody has signed'}{agent}", f"  {look['said']}"
+            f"  authors: {', '.join(look['authors']) or 'no one has signed'}{agent}", f"  {look['said']}"
         )
         for statement in look["statements"]:
             why = statement["why"]
-            state = f"does not count: {why}" if why else f"until {when(statement['not_after'])}"
+            state = f"not valid: {why}" if why else f"valid until {when(statement['not_after'])}"
             out.print(f"  {short(statement['record'])}: {statement_text(statement)}, {state}")
         if look["note"]:
             out.print(f"  Note: {look['note']}")
@@ -217,42 +233,46 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
 
 @command(app, "list", "comity code list", "comity code list --json", in_each=True)
 def list_code(at: CommonOptions) -> None:
-    """List the newest 1,000 statements about authors and reviews of code.
+    """List the 1,000 most recent code review and authorship statements.
 
-    The state `in force` holds for the statement itself. `comity code show` says whether it counts for an asset.
+    The state `active` means only that the statement itself is valid. To check whether a statement applies to
+    a particular asset, run `comity code show`.
     """
     show_rows(
         at.hand().reader().code_statements(),
         at.as_json,
-        ("ASSETS", "STATEMENT", "STATE", "UNTIL", "RECORD"),
+        ("ASSETS", "STATEMENT", "STATE", "EXPIRES", "RECORD"),
         lambda statement: (
             statement["assets"],
             statement_text(statement),
-            "in force" if statement["state"] == "counts" else statement["state"],
+            "active" if statement["state"] == "counts" else statement["state"],
             minute(statement["not_after"]),
             short(statement["record"]),
         ),
-        "Nobody has signed a statement about code.",
+        "No code review or authorship statements have been signed.",
     )
 
 
 @command(app, "withdraw", "comity code withdraw RECORD --key me.pem --credential CREDENTIAL")
 def withdraw(
     at: CommonOptions,
-    record: Annotated[str, argument("RECORD", "The statement, as `comity code list` names it.")],
+    record: Annotated[str, argument("RECORD", "ID of the statement, as shown by `comity code list`.")],
     key: PersonKeyOption,
     credential: PersonCredentialOption,
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Withdraw your review, or your word that you wrote some code.
+    """Withdraw your code review or authorship statement.
 
-    The records that one command has signed for the same pattern are withdrawn together, in all coalitions. Past
-    decisions stay valid, but a permit that needed the review cannot be started any more.
+    Records that were signed by a single command for the same pattern are withdrawn together, in all
+    coalitions. Past decisions remain valid, but no new work can start under a permit that required the
+    review.
     """
     from comity.node.signing.code_reviews import take_back
 
     done, left = take_back(at.hand(passphrase_file), record, key, credential, out)
-    lines = [f"Withdrew {', '.join(map(short, row['withdrawn']))} by {row['record']}" for row in done]
-    lines += [f"Note: your statement {short(other)} about the same code is still in force" for other in left]
+    lines = [
+        f"Withdrew {', '.join(map(short, row['withdrawn']))} (revocation {row['record']})" for row in done
+    ]
+    lines += [f"Note: your statement {short(other)} about the same code is still active." for other in left]
     show_lines({"withdrawn": done, "in_force": left}, at.as_json, *lines)

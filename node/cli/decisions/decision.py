@@ -17,7 +17,7 @@ from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import minute
 
-app = new_app("decision", "List and show permits and refusals, with every vote.")
+app = new_app("decision", "List and inspect decisions (permits and refusals) and their votes.")
 
 
 @command(
@@ -28,17 +28,17 @@ app = new_app("decision", "List and show permits and refusals, with every vote."
     in_each=True,
 )
 def list_decisions(at: ListOptions) -> None:
-    """List the newest permits and refusals that the local node holds.
+    """List the most recent permits and refusals stored on the local node.
 
-    A partner's decision reaches this node together with its output, if that output is read here. Other decisions of
-    partners do not.
+    This node receives a partner's decision only when a step here reads the output of that decision. Partners'
+    other decisions are not listed.
     """
     page, wanted, own = page_of(at, "decisions"), assets_wanted(at), at.hand().config().member
 
     def say(out: Console) -> None:
         table(
             out,
-            ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT"),
+            ("ASSETS", "OUTCOME", "TIME", "STEP", "RUN", "DECISION", "INTENT"),
             (
                 (
                     slots_of(row["slots"], wanted, own),
@@ -54,8 +54,8 @@ def list_decisions(at: ListOptions) -> None:
             "No decisions.",
         )
         out.print(
-            "Partners' decisions are listed once they have reached this node, together with data that is read "
-            "here."
+            "A partner's decision is listed only after this node receives it along with data that a step"
+            " here reads."
         )
 
     show_list(page, at, say)
@@ -71,21 +71,22 @@ def list_decisions(at: ListOptions) -> None:
 def show_decision(
     at: CommonOptions,
     named: Annotated[
-        str, argument("DECISION", "The id of the decision or of its intent, or at least its first 6 digits.")
+        str, argument("DECISION", "ID of the decision or its intent, or a prefix of at least 6 characters.")
     ],
     working: Annotated[
         bool,
         flag(
             "--working",
-            "Judge every vote again, and show its evaluation trace: credentials, evidence, approvals, weights, "
-            "rules, inputs and adverse records. Also works for an intent without a decision, and for one "
-            "vote.",
+            "Re-evaluate every vote and show its evaluation trace: credentials, evidence, approvals,"
+            " weights, rules, inputs, and adverse records such as revocations. With this option, you can"
+            " also pass the ID of an undecided intent or a single vote.",
         ),
     ] = False,
 ) -> None:
-    """Show one decision, with its votes and their reasons.
+    """Show a decision, including its votes and the reasons for them.
 
-    With --working the status is 1 if a vote differs from what is judged here, or cannot be judged again.
+    With --working, the command exits with status 1 if a vote differs from this node's re-evaluation or cannot
+    be re-evaluated.
     """
     hand = at.hand()
     client = hand.reader()
@@ -94,7 +95,7 @@ def show_decision(
         value = client.decision(wanted)
         show(value, at.as_json, lambda out: say_decision(out, value))
         return
-    with work("the node judges again, and fetches what other members hold", as_json=at.as_json):
+    with work("re-evaluating votes and fetching records from other members", as_json=at.as_json):
         traces = client.workings(wanted)
     decided = client.decision(traces["decision"]) if traces["decision"] else None
 

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 def say_decision(out: Console, decision: DecisionDetails) -> None:
     """Print a permit or refusal that was asked for by its id."""
     out.print(f"{decision['kind'].capitalize()} {decision['decision']}: {decision['outcome']}")
-    out.print(f"  of intent {decision['intent']} by {decision['requester']}")
+    out.print(f"  for intent {decision['intent']}, requested by {decision['requester']}")
     if decision["expires"]:
-        out.print(f"  to be started before {when(decision['expires'])}")
+        out.print(f"  work must start before {when(decision['expires'])}")
     say_decided(out, decision, {**decision, "assets": decision["slots"], "open": False})
 
 
@@ -48,13 +48,13 @@ def say_decided(
     total = len(decided["votes"]) + lost
     count = "one vote" if total == 1 else f"{total} votes"
     needed = f" (quorum {quorum})" if quorum else ""
-    elsewhere = f"{lost} not held here" if lost else ""
+    elsewhere = f"{lost} not stored on this node" if lost else ""
     named_votes = ", ".join(filter(None, (voters, elsewhere)))
-    out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
+    out.print(f"  decided: {decided['outcome']} at {when(decided['t'])}, with {count}{needed}: {named_votes}")
     counted = (version for version in written if "columns_unnamed" in version)
     had_all = {version["asset"] for version in counted if not version.get("columns_not_allowed")}
     if decided["outputs"]:
-        out.print("  the permit says:")
+        out.print("  permitted outputs:")
     for output in decided["outputs"]:
         slot = slot_of(output["asset"], output["partition"])
         beyond = "withheld" if output["asset"] in had_all and not has_failed else "not allowed"
@@ -67,19 +67,19 @@ def say_decided(
             key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
             causes.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
     for begins, term, members in causes.values():
-        whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
+        whose = (
+            "" if len(members) == len(decided["votes"]) else f" (reported by {', '.join(sorted(members))})"
+        )
         if full or not term["rule"] or decided["outcome"] == "refuse":
             say_term(out, begins, term, whose, ("cause",), asked)
         else:
             out.print(_term_line(begins, term, whose))
     for obligation in _obligations(decided):
         if not full:
-            out.print(_term_line("under the obligation:", obligation, ""))
+            out.print(_term_line("obligation:", obligation, ""))
             continue
         # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
-        say_term(
-            out, "under the obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed
-        )
+        say_term(out, "obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed)
 
 
 def _obligations(decided: DecisionDetails) -> list[Term]:
@@ -101,12 +101,11 @@ def _term_form(term: Any) -> TermForm:
 
 
 def _term_line(begins: str, term: Any, whose: str) -> str:
-    from comity.node.messages.sentences import spelled, with_columns
+    from comity.node.messages.sentences import with_columns
 
     form = _term_form(term)
-    words = spelled(form)
     code = f" [{form.code}]" if form.message else ""
-    return f"  {begins} {words}{code}{with_columns(form).removeprefix(words)}{whose}"
+    return f"  {begins} {with_columns(form)}{code}{whose}"
 
 
 def say_term(
@@ -130,7 +129,7 @@ def say_term(
     # The author of a policy may give a rule any reason, even one of Comity's own codes.
     page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
     if page is None:
-        out.print("      a rule of the policy; its text: comity coalition show --full")
+        out.print("      This rule comes from the policy. To read it, run: comity coalition show --full")
         return
     if not asked.get("open", True) and (page.family == "need" or page.effect == "explains"):
         # The intent is decided or over, so a fix such as an approval would come too late.

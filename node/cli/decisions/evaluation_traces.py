@@ -23,20 +23,20 @@ if TYPE_CHECKING:
 TIER_MAX: Final = 3
 _MODES: Final = {
     "execute": "may be written",
-    "restrict": "may be written in part",
-    "defer": "has to wait",
-    "refuse": "may not be written",
+    "restrict": "may be written with restrictions",
+    "defer": "must wait",
+    "refuse": "must not be written",
 }
 _RECOGNISED: Final = {
-    2: "Reference values recognise the code and its packages",
-    0: "Nobody publishes reference values for the code",
-    33: "No reference values recognise the code with its packages",
+    2: "The code and its packages match published reference values",
+    0: "No member publishes reference values for the code",
+    33: "No published reference values match this combination of code and packages",
 }
 _SUPPORTS: Final = {
-    "authority_class": "the requester holds {}",
+    "authority_class": "the requester has the authority class {}",
     "continuity": "the requester's credential renews an earlier one",
     "tier": "the trust tier is {}",
-    "observation": "{} reported that it is good",
+    "observation": "{} reported a positive observation",
 }
 """The reasons for a part of the weight, by code."""
 
@@ -44,7 +44,7 @@ _SUPPORTS: Final = {
 def say_traces(out: Console, decision: DecisionWorkings) -> None:
     """Print the evaluation traces of a round of votes."""
     for vote in decision["votes_missing"]:
-        out.print(f"The decision names the vote {short(vote)}, which is not held here.")
+        out.print(f"The decision references vote {short(vote)}, which is not stored on this node.")
     for working in decision["workings"]:
         _say_working(out, working)
 
@@ -53,30 +53,39 @@ def _say_working(out: Console, working: Any) -> None:
     names = ", ".join(vote["member"] for vote in working["votes"])
     if not working["computed"]:
         problem = working["problem"]
-        out.print(f"This node cannot judge again how {names} voted: {problem['message'] or problem['code']}.")
+        out.print(
+            f"This node cannot re-evaluate the votes cast by {names}: {problem['message'] or problem['code']}"
+        )
         for gone in working["missing"]:
             is_erased = gone["why"] == "erased"
-            why = "was erased here" if is_erased else "is not held here, nor by a reachable member"
-            out.print(f"  The record {short(gone['record'])} {why}.")
+            why = (
+                "was erased from this node"
+                if is_erased
+                else "was not found on this node or any reachable member"
+            )
+            out.print(f"  Record {short(gone['record'])} {why}.")
         return
     out.print(
-        f"This node judged again how {names} voted for {when(working['t'])}, under epoch {working['epoch']} and on"
-        f" {counted(working['relied'], 'record')}:"
+        f"This node re-evaluated the votes cast by {names} as of {when(working['t'])}, using epoch"
+        f" {working['epoch']} and {counted(working['relied'], 'record')}:"
     )
     for vote in working["votes"]:
-        same = "equal to the signed vote to the byte"
+        same = "matches the signed vote byte for byte"
         other = f"DIFFERS from the signed vote in {', '.join(vote['differs'])}"
         if "engine" in vote["differs"]:
-            other += f": it was judged by engine {short(vote['engine'])}, here is {short(working['engine'])}"
+            other += (
+                f" (the vote was evaluated by engine {short(vote['engine'])}, but this node uses"
+                f" {short(working['engine'])})"
+            )
         out.print(f"  {vote['member']}: {same if vote['equal'] else other}")
     _say_authority(out, working["authority"])
     _say_evidence(out, working["evidence"])
     for entry in working["approvals"]:
-        counts = f"counts for {', '.join(entry['classes'])}"
-        why = counts if entry["counts"] else f"does not count: {_why_uncounted(entry['because'])}"
-        out.print(f"  The approval {short(entry['approval'])} of {entry['member']} {why}.")
+        counts = f"is valid for {', '.join(entry['classes'])}"
+        why = counts if entry["counts"] else f"is ignored: {_why_uncounted(entry['because'])}"
+        out.print(f"  Approval {short(entry['approval'])} from {entry['member']} {why}.")
     if not working["approvals"] and working["authority"]["problem"] is None:
-        out.print("  Nobody has approved it.")
+        out.print("  No one has approved the intent.")
     _say_adverse(out, working["adverse"])
     for entry in working["classes"]:
         _say_class(out, entry)
@@ -90,22 +99,23 @@ def _why_uncounted(code: str) -> str:
 
 def _say_problem(out: Console, problem: ReasonedTerm | None) -> None:
     if problem is not None:
-        out.print(f"  So it {_MODES[problem['mode']]}: {term(problem)}.")
+        out.print(f"  As a result, the output {_MODES[problem['mode']]}: {term(problem)}.")
 
 
 def _say_authority(out: Console, authority: WorkingAuthority) -> None:
     for level, link in enumerate(authority["credentials"]):
-        role = "asks under" if level == 0 else "has delegated to them, under"
-        until = f"the credential {short(link['credential'])}, until {when(link['not_after'])}"
+        role = "made the request using" if level == 0 else "delegated that authority using"
+        until = f"credential {short(link['credential'])}, valid until {when(link['not_after'])}"
         out.print(
-            f"  {link['subject']} ({link['kind']}) {role} {until}. It is for {', '.join(link['classes'])}."
+            f"  {link['subject']} ({link['kind']}) {role} {until}. Authority classes:"
+            f" {', '.join(link['classes'])}."
         )
         if link["struck"]:
-            out.print(f"    This credential does not count: {_why_uncounted(link['struck'])}.")
+            out.print(f"    This credential is invalid: {_why_uncounted(link['struck'])}.")
     ticket = authority["ticket"]
     if ticket is not None:
         out.print(
-            f"  The launch ticket {short(ticket['ticket'])} allows the run until {when(ticket['not_after'])}."
+            f"  Launch ticket {short(ticket['ticket'])} authorizes the run until {when(ticket['not_after'])}."
         )
     _say_problem(out, authority["problem"])
 
@@ -114,17 +124,18 @@ def _say_evidence(out: Console, evidence: WorkingEvidence) -> None:
     for attestation in evidence["attestations"]:
         out.print(
             f"  {attestation['member']} measured the process: Python {attestation['python']},"
-            f" {counted(attestation['distributions_count'], 'package')} ({short(attestation['distributions'])}) and"
-            f" {counted(attestation['code_files'], 'file')} of code ({short(attestation['code'])})."
+            f" {counted(attestation['distributions_count'], 'package')}"
+            f" ({short(attestation['distributions'])}), and"
+            f" {counted(attestation['code_files'], 'code file')} ({short(attestation['code'])})."
         )
     if evidence["attestations"]:
         code = evidence["executables"]
-        recognition = _RECOGNISED.get(code, f"The result for the code is {code}")
+        recognition = _RECOGNISED.get(code, f"The code check returned {code}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {recognition}: trust tier {evidence['tier']}.{age.get(evidence['freshness'], '')}")
         say_checks(out, evidence.get("lines", ()))
     else:
-        out.print(f"  Nobody measured the process that does the work: trust tier {evidence['tier']}.")
+        out.print(f"  The process that runs the step was not measured: trust tier {evidence['tier']}.")
     _say_problem(out, evidence["problem"])
 
 
@@ -132,7 +143,7 @@ def say_checks(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
     """Print the checks of evidence. An arrow marks the one that decides the tier."""
     for line in lines:
         tier, arrow = line["tier"], "->" if line["deciding"] else "  "
-        limit = f" (tier {tier}{' at most' if tier else ''})" if tier < TIER_MAX else ""
+        limit = f" ({'at most ' if tier else ''}tier {tier})" if tier < TIER_MAX else ""
         out.print(f"  {arrow} {line['check'].replace('_', ' ')}: {line['text']}{limit}")
 
 
@@ -141,66 +152,66 @@ def _say_adverse(out: Console, adverse: WorkingAdverse) -> None:
         what = f"{record['kind']} {record['outcome']}".rstrip().replace("_", " ")
         about = ", ".join(short(subject) for subject in record["about"])
         out.print(
-            f"  This counts against it: {what} {short(record['record'])} of {record['member']}, about {about}."
+            f"  Adverse record: {what} {short(record['record'])} from {record['member']}, about {about}."
         )
     for struck in adverse["struck"]:
-        out.print(
-            f"    The record {short(struck['record'])} does not count: {_why_uncounted(struck['because'])}."
-        )
+        out.print(f"    Record {short(struck['record'])} is invalid: {_why_uncounted(struck['because'])}.")
     if adverse["more_than_named"]:
-        out.print("    More records count against it than a vote can name.")
+        out.print("    There are more adverse records than a vote can list.")
     if not adverse["records"] and not adverse["struck"]:
-        out.print("  Nothing counts against it.")
+        out.print("  No adverse records (such as revocations) affect the intent.")
 
 
 def _say_code(out: Console, group: JudgedClass) -> None:
     for statement in group.get("statements", ()):
-        out.print(f"    Its code is {statement_text(statement)} ({short(statement['record'])}).")
+        out.print(f"    The code was {statement_text(statement)} ({short(statement['record'])}).")
 
 
 def _say_class(out: Console, group: JudgedClass) -> None:
     items = "" if group["items"] == 1 else f" ({group['items']} partitions)"
     out.print(f"  {group['asset']}{items} {_outcome(group['outcome'])}.")
     if "without_adverse" in group:
-        out.print(f"    If nothing counted against it, it {_outcome(group['without_adverse'])}.")
+        out.print(f"    Ignoring the adverse records, the asset {_outcome(group['without_adverse'])}.")
     for cause in group["outcome"]["causes"]:
         if not cause["rule"]:
             # Causes of rules are printed below, with their policy.
             out.print(f"    because {term(cause)}")
     for need in group["outcome"]["needs"]:
-        out.print(f"    It needs {term(need)}.")
+        out.print(f"    The step needs {term(need)}.")
     _say_code(out, group)
     _say_weight(out, group["weight"], group["weight_min"])
     if group["input_checks"]:
-        out.print(f"    Its inputs passed these checks: {', '.join(group['input_checks'])}.")
+        out.print(f"    The inputs passed these checks: {', '.join(group['input_checks'])}.")
     for policy in group["policies"]:
-        whose = "" if policy["of"] == "epoch" else f" of the owner {policy['of']}"
+        whose = "" if policy["of"] == "epoch" else f" from owner {policy['of']}"
         out.print(
-            f"    By the policy {policy['name']}{whose} ({short(policy['digest'])}), it {_outcome(policy)}."
+            f"    Under the policy {policy['name']}{whose} ({short(policy['digest'])}), the asset"
+            f" {_outcome(policy)}."
         )
         for cause in policy["causes"]:
             out.print(f"      because {term(cause)}")
         for obligation in policy["obligations"]:
-            out.print(f"      under the obligation: {term(obligation)}")
+            out.print(f"      obligation: {term(obligation)}")
     for read in group["inputs"]:
         _say_input(out, read)
     for step in group["transitions"]:
         gives = (
-            "waives its consent right"
+            "waived its consent right"
             if step["type"] == "release"
-            else f"allows trust tier {step['tier_to']}"
+            else f"allowed a downgrade to trust tier {step['tier_to']}"
         )
-        out.print(f"    {step['member']} {gives}, with the transition {short(step['transition'])}.")
+        out.print(f"    {step['member']} {gives} in transition {short(step['transition'])}.")
     if group["live"]:
         out.print(
-            f"    These owners consent by their vote, and a permit needs it: {', '.join(group['live'])}."
+            "    These owners consent by voting, so a permit requires their votes:"
+            f" {', '.join(group['live'])}."
         )
     if group["outcome"]["mode"] == "refuse":
         return
     state = group["state"]
     out.print(
-        f"    The result belongs to {', '.join(state['owners'])}. It has trust tier {state['tier']}, the environment"
-        f" {state['realm']} and {', '.join(state['data_classes']) or 'no'} as its data class."
+        f"    The output is owned by {', '.join(state['owners'])}. Trust tier: {state['tier']}. Environment:"
+        f" {state['realm']}. Data classes: {', '.join(state['data_classes']) or 'none'}."
     )
 
 
@@ -211,23 +222,22 @@ def _say_weight(out: Console, weight: JudgedWeight, least: int) -> None:
         for part in weight["terms"]
     ]
     listed = f": {', '.join(parts)}" if parts else ""
-    out.print(f"    Its weight is {weight['ppm'] / 1e6:g}, and {least / 1e6:g} is needed{listed}.")
+    out.print(f"    The weight is {weight['ppm'] / 1e6:g} (minimum required: {least / 1e6:g}){listed}.")
 
 
 def _outcome(outcome: JudgedOutcome) -> str:
     """Return what may be done, with the columns that are left if the mode restricts."""
-    columns = f", with the columns {', '.join(outcome['columns'])}" if outcome["columns"] else ""
+    columns = f" (allowed columns: {', '.join(outcome['columns'])})" if outcome["columns"] else ""
     return _MODES[outcome["mode"]] + (columns if outcome["mode"] == "restrict" else "")
 
 
 def _say_input(out: Console, version: Any) -> None:
     if version["problem"] is not None:
-        out.print(f"    Its input {short(version['actuation'])} cannot be used: {term(version['problem'])}.")
+        out.print(f"    Input {short(version['actuation'])} cannot be used: {term(version['problem'])}.")
         return
     state = version["state"]
     slot = slot_of(version["asset"], version["partition"])
     out.print(
-        f"    It is made from {slot}, generation {version['generation']}"
-        f" ({short(version['actuation'])}). The lineage is"
-        f" verified. Owners: {', '.join(state['owners'])}; trust tier {state['tier']}."
+        f"    Input: {slot}, generation {version['generation']} ({short(version['actuation'])}), with"
+        f" verified lineage. Owners: {', '.join(state['owners'])}. Trust tier: {state['tier']}."
     )

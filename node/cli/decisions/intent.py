@@ -41,33 +41,39 @@ if TYPE_CHECKING:
     from comity.node.signing.step_options import StepOptions
 
 
-app = new_app("intent", "Explain, list and withdraw intents.")
+app = new_app("intent", "List, inspect, dry-run, and withdraw intents (requests to run a step).")
 
 
 ColumnsOption = Annotated[
-    list[str] | None, option("NAME", "A declared column of the outputs. May be repeated.")
+    list[str] | None, option("NAME", "A column that the outputs declare. May be repeated.")
 ]
 InputsOption = Annotated[
     list[str] | None,
     option(
         "ASSET[@PARTITION]",
-        "An input. Name a partner's asset with its member. If the asset has partitions and you name none, "
-        "the partition of the output is taken, or else all. May be repeated.",
+        "An input asset. Prefix a partner's asset with its member name. For a partitioned asset, the"
+        " partition defaults to the one that matches the output, or to all partitions if there is no match."
+        " May be repeated.",
         "--input",
     ),
 ]
 TierOption = Annotated[
     int | None,
     number(
-        0, 3, "The tier to assume for the context of the step. Default: 1, which a governed step measures."
+        0,
+        3,
+        "Trust tier to assume for the step's execution context. Defaults to 1, the tier of a governed step"
+        " that measures its own process.",
     ),
 ]
 ReversibleOption = Annotated[
     bool | None,
     typer.Option(
         "--reversible/--irreversible",
-        help="Assume that the store of the outputs can restore the previous version, or that it cannot. Default: "
-        "it can.",
+        help=(
+            "Whether to assume that the output store can restore the previous version. Defaults to"
+            " --reversible."
+        ),
         show_default=False,
     ),
 ]
@@ -75,10 +81,23 @@ IsolatesOption = Annotated[
     bool | None,
     typer.Option(
         "--apart/--not-apart",
-        help="Assume that the store can keep a result apart, where no reader looks, or that it cannot. Default: "
-        "it can.",
+        help=(
+            "Whether to assume that the output store can write a result to an isolated location that"
+            " readers don't see. Defaults to --apart."
+        ),
         show_default=False,
     ),
+]
+ExplainStepOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "A JSON file describing the step, in the format that a code location submits. Other options add"
+        " to its contents.",
+    ),
+]
+AssetOption = Annotated[
+    list[str] | None, option("ASSET[@PARTITION]", "An output asset, such as `released`. May be repeated.")
 ]
 
 
@@ -92,36 +111,38 @@ IsolatesOption = Annotated[
 )
 def explain(
     at: CommonOptions,
-    step: Annotated[
-        Path | None,
-        option("FILE", "The step as JSON, as a code location submits it. Other options add to it."),
-    ] = None,
-    asset: Annotated[
-        list[str] | None, option("ASSET[@PARTITION]", "An output, e.g. released. May be repeated.")
-    ] = None,
-    partition: Annotated[str, option("KEY", "The partition of the outputs that name none.")] = "",
+    step: ExplainStepOption = None,
+    asset: AssetOption = None,
+    partition: Annotated[str, option("KEY", "Partition to use for outputs that don't specify one.")] = "",
     column: ColumnsOption = None,
     input_asset: InputsOption = None,
-    purpose: Annotated[str, option("NAME", "The purpose of the step. Default: that of the node.")] = "",
+    purpose: Annotated[str, option("NAME", "Purpose of the step. Defaults to the node's purpose.")] = "",
     credential: RunCredentialOption = "",
     ticket_file: TicketOption = None,
-    run: Annotated[str, option("ID", "The run of the step. Default: that of the ticket.")] = "",
-    job: Annotated[str, option("NAME", "The job of the run. Default: that of the ticket.")] = "",
+    run: Annotated[
+        str, option("ID", "Run that the step belongs to. Defaults to the run in the launch ticket.")
+    ] = "",
+    job: Annotated[
+        str, option("NAME", "Job that the run belongs to. Defaults to the job in the launch ticket.")
+    ] = "",
     tier: TierOption = None,
     reversible: ReversibleOption = None,
     apart: IsolatesOption = None,
     policy: DraftPoliciesOption = None,
     taxonomy: DraftTaxonomyOption = None,
 ) -> None:
-    """Show how a step would be decided now, and what it still needs.
+    """Show how a step would be decided right now, and what it still needs.
 
-    This is a dry run: nothing is filed, stored or sent. Status 1 if the step would not run.
+    This is a dry run: nothing is submitted, stored, or sent. The command exits with status 1 if the step
+    would not run.
 
-    Nothing is measured. The command assumes that govern(defs) has measured the context of the step, and that an IO
-    manager which keeps versions stores its outputs. For a step from a file it assumes what the file says.
+    The command does not measure an execution context. It assumes that govern(defs) has measured the step's
+    context, and that the outputs are stored by an IO manager that retains versions. With --step, it uses the
+    values in the file instead.
 
-    With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
-    that were not written yet are then assumed, with the classes that these policies give them.
+    With --policy, the node evaluates the step against the specified draft policies instead of the active
+    ones, so you can test them before anyone signs them. Inputs that have not been written yet are assumed to
+    exist, with the classes that the draft policies assign to them.
     """
     from comity.node.signing.known_names import wanted_purpose_warnings
     from comity.node.signing.step_options import StepOptions, step_form
@@ -147,7 +168,7 @@ def explain(
         answer = hand.reader().explain_under(draft_form(policy, taxonomy), form, tier)
         warnings = answer.warnings
     elif taxonomy is not None:
-        raise ConfigError("--taxonomy needs --policy: name the policy files of the draft, too")
+        raise ConfigError("--taxonomy requires --policy. Specify the draft's policy files as well.")
     else:
         answer = hand.bridge().explain(form, tier)
         warnings = [*wanted_purpose_warnings(hand, form.purpose), *answer.warnings]
@@ -177,7 +198,7 @@ def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, ne
     named = [slot_named(slot).asset for slot in (*words.assets, *words.inputs)]
     return replace(known, patterns=patterns or known.patterns).asset_warnings(
         [whole_pattern(asset, member=member, domains=domains) for asset in named],
-        "the draft" if patterns else "any policy in force",
+        "the draft" if patterns else "any active policy",
         near_only=near_only,
     )
 
@@ -186,17 +207,18 @@ def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, ne
     app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
 )
 def list_intents(at: ListOptions) -> None:
-    """List the newest intents of this node and its partners.
+    """List the most recent intents from this node and its partners.
 
-    A partner's intent is [bold]seen[/bold] until a decision on it reaches this node. Until then the list shows how
-    this organization voted. If all intents of the list are your own, it has no column for the member.
+    A partner's intent has the status [bold]seen[/bold] until this node receives a decision on it. In the
+    meantime, the list shows how your organization voted. The MEMBER column is omitted if all the listed
+    intents are your own.
     """
     page, wanted, own = page_of(at, "intents"), assets_wanted(at), at.hand().config().member
     partners = any(row["member"] != own for row in page.rows)
     show_listed(
         page,
         at,
-        ("ASSETS", "STANDING", "AT", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
+        ("ASSETS", "STATUS", "TIME", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
         lambda intent: (
             slots_of(intent["assets"], wanted, own),
             standing_in_list(intent),
@@ -212,7 +234,7 @@ def list_intents(at: ListOptions) -> None:
 
 @command(app, "show", "comity intent show INTENT")
 def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
-    """Show one intent: its request, state, votes and needs."""
+    """Show an intent's request, status, votes, and unmet requirements."""
     hand = at.hand()
     value = hand.reader().intent(hand.id_of(intent, "intent"))
     show(value, at.as_json, lambda out: say_intent(out, value))
@@ -220,13 +242,18 @@ def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
 
 @command(app, "withdraw", "comity intent withdraw INTENT")
 def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
-    """Withdraw an undecided intent of the local node.
+    """Withdraw an undecided intent that the local node submitted.
 
-    Nobody is asked for votes or approvals any more, here or at the partners, and existing approvals no longer have an
-    effect. A run that is held for the intent ends as canceled. A later run asks again.
+    Comity stops requesting votes and approvals for the intent, both here and from partners, and existing
+    approvals no longer have any effect. If a run is paused waiting for the intent, that run is canceled. A
+    later run submits a new request.
     """
     from comity.node.client import WithdrawalForm
 
     hand = at.hand()
     answer = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
-    show_lines(asdict(answer), at.as_json, f"Withdrawn by {answer.revocation}; every member learns of it.")
+    show_lines(
+        asdict(answer),
+        at.as_json,
+        f"Withdrew the intent (revocation {answer.revocation}). All members will be notified.",
+    )

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 FORESEEN: Final = {
     "execute": "would be permitted",
-    "restrict": "would be permitted in part",
-    "confirm": "would wait for a person's confirmation",
+    "restrict": "would be permitted with restrictions",
+    "confirm": "would wait for a person to confirm",
     "defer": "would be deferred",
     "refuse": "would be refused",
 }
@@ -95,16 +95,21 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
     from comity.node.client.plain_values import plain_way
     from comity.node.messages.sentences import spelled
 
-    out.print(f"It would be decided: {answer.outcome}")
+    out.print(f"Expected outcome: {answer.outcome}")
     if answer.outcome == "ungoverned":
-        out.print("  No policy covers it: it is written without a decision, and gets no lineage.")
+        out.print(
+            "  No policy covers this step, so its output is written without a decision and has no lineage."
+        )
     if answer.tier:
         out.print(
-            f"  assuming a context of tier {answer.tier}"
-            + (", which a governed step measures (--tier assumes another)" if answer.tier == 1 else "")
+            f"  assuming an execution context at trust tier {answer.tier}"
+            + (", which is typical for a governed step (change with --tier)" if answer.tier == 1 else "")
         )
     if store_supposed and answer.outcome != "ungoverned":
-        out.print("  assuming a store that keeps versions, and results apart (--irreversible, --not-apart)")
+        out.print(
+            "  assuming a store that retains versions and can isolate results (change with --irreversible"
+            " or --not-apart)"
+        )
     if answer.inputs_supposed:
         out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")
     ways = [plain_way(way) for way in answer.ways]
@@ -112,9 +117,9 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
     _say_outputs(out, answer.outputs, "  ")
     for weighed in answer.weights:
         terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weighed.terms)
-        out.print(f"  {weighed.asset} weighs {weighed.ppm} ppm: {terms or 'nothing speaks for it'}")
+        out.print(f"  weight of {weighed.asset}: {weighed.ppm} ppm ({terms or 'no contributing factors'})")
         if weighed.checks:
-            out.print(f"    checks that its inputs passed: {', '.join(weighed.checks)}")
+            out.print(f"    checks passed by its inputs: {', '.join(weighed.checks)}")
     # Terms that differ for programs alone, for example in the output that they are about, are said once.
     for cause in dict.fromkeys(map(spelled, answer.causes)):
         out.print(f"  because {cause}")
@@ -122,8 +127,8 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
         out.print(f"  needs {need}")
     for number, lift in enumerate(answer.lifts):
         is_whole = all(need in lift for need in answer.needs)
-        lifted = f"would be lifted by {' and '.join(map(spelled, lift))}"
-        out.print("  with that, the step would run" if is_whole else f"  {lifted}")
+        lifted = f"would be unblocked by {' and '.join(map(spelled, lift))}"
+        out.print("  once these requirements are met, the step would run" if is_whole else f"  {lifted}")
         # An older node does not say what it would permit.
         for permitted in answer.lifted[number : number + 1]:
             _say_outputs(out, permitted, "    ")
@@ -137,7 +142,7 @@ def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) 
         columns = columns_of(plain_output(output))
         out.print(f"{indent}{output.mode} {slot_of(output.asset, output.partition)}: {columns}")
         for obligation in output.obligations:
-            out.print(f"{indent}  under the obligation: {with_counting(obligation)}")
+            out.print(f"{indent}  obligation: {with_counting(obligation)}")
 
 
 def say_ways(out: Console, intent: PursuedIntent) -> None:
@@ -145,7 +150,7 @@ def say_ways(out: Console, intent: PursuedIntent) -> None:
     ways = intent.get("ways")
     if not ways:
         return
-    out.print(f"  in the execution mode {intent.get('way')}: {intent.get('way_reason')}")
+    out.print(f"  execution mode {intent.get('way')}: {intent.get('way_reason')}")
     for way in ways:
         why = "; ".join(term(cause) for cause in way["causes"])
         out.print(f"    {way['way']}: {FORESEEN[way['outcome']]}" + (f": {why}" if why else ""))
@@ -161,7 +166,7 @@ def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld
     if not output["columns"] and output.get("is_listed"):
         return "no table"
     if not output["columns"]:
-        return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
+        return "all columns" if output["all_columns"] else "all columns except those in a withheld class"
     permitted = frozenset(output["columns"])
     withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
     return f"columns {', '.join(output['columns'])}" + (f"; {beyond}: {withheld}" if withheld else "")
@@ -182,20 +187,21 @@ def say_intent(out: Console, intent: IntentDetails) -> None:
 
     meaning = STANDINGS.get("stopped" if cannot_begin(intent) else intent["standing"], "")
     out.print(
-        f"Intent {intent['intent']} of {intent['member']}: {intent['standing']}"
+        f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
     )
     if newer := intent.get("replaced_by"):
-        out.print(f"  replaced: its run has asked anew, and intent {newer} counts now")
+        out.print(f"  replaced by intent {newer}, because the run submitted a new request")
     elif intent.get("outdated"):
         out.print("  outdated: an input has a newer version, which this request does not cover")
     out.print(
-        f"  asked at {when(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in {intent['realm']}"
+        f"  requested at {when(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in"
+        f" {intent['realm']}"
     )
     run = intent["body"]["run"]
     out.print(
-        f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}"
-        f" of {named(run['orchestrator'])}"
+        f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}, orchestrator"
+        f" {named(run['orchestrator'])}"
     )
     say_ways(out, intent)
     _say_code(out, intent["body"])
@@ -211,10 +217,10 @@ def say_intent(out: Console, intent: IntentDetails) -> None:
     for name in ("permit", "refusal"):
         if intent.get(name):
             out.print(f"  {name}: {intent[name]}")
-    out.print(f"  digest of what is asked: {intent['digest']}")
+    out.print(f"  request digest: {intent['digest']}")
     if facts := intent.get("facts"):
         # They come last, next to the question of `comity approve`.
-        out.print("", "In short, by the records of your node:")
+        out.print("", "Summary, based on your node's records:")
         say_facts(out, facts)
 
 
@@ -224,7 +230,7 @@ def _say_code(out: Console, body: Any) -> None:
     revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
     out.print(f"  code {code['digest']}{where}{revision}")
     out.print(
-        f"  under the credential {body['credential']}; open until {when(body['expires'])}, at most"
+        f"  credential {body['credential']}; open until {when(body['expires'])}, at most"
         f" {body['attempts_max']} attempts"
     )
 
@@ -237,16 +243,16 @@ def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
         return
     sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
     if sql is None or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
-        out.print("  the code is SQL that the requester's node does not give")
+        out.print("  the code is SQL, but the requester's node did not provide it")
     else:
         out.print(
-            "  the code is this SQL:",
+            "  the code is the following SQL:",
             *(f"    | {line}" for line in sql["text"].expandtabs(4).split("\n")),
         )
     if any(source_of(group["asset"]) for group in intent["body"]["classes"]):
         out.print(
-            "  a review covers only this SQL. If nobody signs as its reviewer or author, a permit also serves the"
-            " agent's further queries on these versions of the tables"
+            "  A review covers only this SQL. If no one signs as its reviewer or author, the permit also"
+            " covers the agent's later queries on these table versions."
         )
 
 
@@ -255,41 +261,41 @@ def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
     classed = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
     back = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
-        back = "has an effect outside that cannot be undone"
+        back = "has an external side effect that cannot be undone"
     media = f", as {named(group['media_type'])}" if group["media_type"] else ""
     out.print(f"  writes {group['asset']} ({classed}){media}; {back}")
     for item in group["items"]:
         partition = f"partition {named(item['partition'])}, " if item["partition"] else ""
-        before = f" after {short(item['previous'])}" if item.get("previous") else ""
+        before = f", replacing {short(item['previous'])}" if item.get("previous") else ""
         out.print(f"    {partition}generation {item['generation']}{before}")
         for actuation in item.get("inputs", ()):
             _say_input(out, "      ", actuation, intent["inputs"])
     columns = ", ".join(named(name) for name in group["columns"])
-    out.print(f"    columns {columns}" if columns else "    no columns are declared")
+    out.print(f"    columns {columns}" if columns else "    no columns declared")
     for note in group.get("column_notes", ()):
         facts = [
-            *(f"classed {name}" for name in note["classes"]),
-            *(f"made from {named(name)}" for name in note["sources"]),
-            *(f"holds the values of {named(source)}" for source in note.get("copy_of", ())),
+            *(f"class {name}" for name in note["classes"]),
+            *(f"derived from {named(name)}" for name in note["sources"]),
+            *(f"contains the values of {named(source)}" for source in note.get("copy_of", ())),
         ]
         out.print(f"    column {', '.join([named(note['name']), *facts])}")
     for actuation in group["inputs"]:
         _say_input(out, "    ", actuation, intent["inputs"])
     for crossing in group.get("crossings", ()):
-        source, state = crossing.get("asset") or "data of another coalition", crossing["state"]
+        source, state = crossing.get("asset") or "another coalition's data", crossing["state"]
         classes = ", ".join(state.get("data_classes", ())) or "none"
         out.print(
-            f"    from {source} ({short(crossing['origin'])}), by the member's own word:"
+            f"    from {source} ({short(crossing['origin'])}), according to the member's unconfirmed claim:"
             f" owners {', '.join(state['owners'])}; classes {classes}"
         )
     if not (group["inputs"] or group.get("crossings") or any(item.get("inputs") for item in group["items"])):
-        out.print("    from no governed input")
+        out.print("    no governed inputs")
 
 
 def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
     known = inputs.get(actuation, {"held": False})
     if not known["held"]:
-        out.print(f"{indent}from {actuation}, which is not held here")
+        out.print(f"{indent}from {actuation}, which is not stored on this node")
         return
     out.print(
         f"{indent}from {slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
@@ -298,22 +304,26 @@ def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
     )
 
 
-def because(judged: VoteOnClass, cause: VoteCause) -> str:
-    """Return the words before a cause of a vote.
+def is_decisive(judged: VoteOnClass, cause: VoteCause) -> bool:
+    """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
 
     A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
     column is left, the rules that take columns away are the reason.
     """
     is_empty = any(other["code"] == "extent_empty" for other in judged["causes"])
     if is_empty and "columns" in cause["parameters"]:
-        return "because"
-    is_blocked = judged["mode"] in ("refuse", "defer")
-    return "moreover restricted:" if is_blocked and cause.get("mode") == "restrict" else "because"
+        return True
+    return judged["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
+
+
+def because(judged: VoteOnClass, cause: VoteCause) -> str:
+    """Return the label that introduces a cause of a vote."""
+    return "because" if is_decisive(judged, cause) else "also restricted:"
 
 
 def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
     """Return the words before a cause of an intent. A rule that restricts is no reason why an open intent waits."""
-    return "moreover restricted:" if is_open and cause["mode"] == "restrict" else "because"
+    return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
 
 
 def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
@@ -328,21 +338,25 @@ def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
     read = [
         f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
         if known["asset"]
-        else f"{short(known['actuation'])}, which is not held here"
+        else f"{short(known['actuation'])}, which is not stored on this node"
         for known in intent["inputs_differ"]
     ]
     if read:
         more = f"; and {intent['inputs_differ_more']} more" if intent["inputs_differ_more"] else ""
-        out.print(f"  unlike others that wait, from {'; '.join(read)}{more}")
+        out.print(f"  unlike the other waiting intents, this one reads {'; '.join(read)}{more}")
 
 
 def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
     """Print the waiting intents of this organization, `member`, and partners' intents that its people may approve."""
     if not rows:
-        out.print("Nothing waits.")
+        out.print("Nothing is waiting.")
     for intent in rows:
         wanted = "review" if {need["code"] for need in intent["needs"]} == {"code_review"} else "approval"
-        whose = "" if intent["member"] == member else f"  of {intent['member']}, for your people's {wanted}"
+        whose = (
+            ""
+            if intent["member"] == member
+            else f" (from {intent['member']}, awaiting {wanted} by your organization)"
+        )
         waits = f"{standing_in_list(intent)} since {when(intent['at'])}"
         out.print(f"{versions_of(intent['assets'])}: {waits}{whose}")
         if intent["intent"]:
@@ -356,21 +370,21 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
                 out.print(f"  {because_open(cause)} {term(cause)}")
                 if cause["code"] == "approval_declined" and intent["member"] == member:
                     out.print(
-                        f"    change what is asked for, or withdraw it: comity intent withdraw {intent['intent']}"
+                        f"    change the request, or withdraw it: comity intent withdraw {intent['intent']}"
                     )
         silent = [name for name, vote in intent["votes"].items() if vote == "silent"]
         if silent and intent["member"] == member:
-            out.print(f"  silent: {', '.join(silent)}")
+            out.print(f"  no response from: {', '.join(silent)}")
         without = [f"{n} ({v})" for n, v in intent["votes"].items() if v not in VOTES]
         if without and intent["member"] == member:
-            out.print(f"  gave no vote: {', '.join(without)}")
+            out.print(f"  did not vote: {', '.join(without)}")
         for need in intent["needs"]:
             # The sentence about a copy has its own verb, and the command.
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
             if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
         if intent["goes_on_by_itself"]:
-            out.print("  continues by itself")
+            out.print("  resumes automatically")
 
 
 def cannot_begin(intent: IntentDetails) -> bool:

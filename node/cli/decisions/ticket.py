@@ -26,6 +26,32 @@ if TYPE_CHECKING:
 
 app = new_app()
 
+OutOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "Write the ticket to this file. If omitted, the ticket is sent to the node and the paused run"
+        " resumes.",
+        "--out",
+    ),
+]
+AssetOption = Annotated[
+    list[str],
+    option(
+        "PATTERN",
+        "An asset or pattern that the run may write, such as `partner_export` or `drafts/**`. May be"
+        " repeated.",
+    ),
+]
+RunOption = Annotated[
+    str,
+    option(
+        "ID",
+        "Orchestrator ID of the run that the ticket authorizes. If omitted, the ticket is bound to the"
+        " first run that uses it.",
+    ),
+]
+
 
 @command(
     app,
@@ -38,41 +64,36 @@ def ticket(
     at: CommonOptions,
     key: PersonKeyOption,
     credential: PersonCredentialOption,
-    job: Annotated[str, option("NAME", "The job of the run.")],
-    asset: Annotated[
-        list[str],
-        option("PATTERN", "An asset that the run may write: `partner_export`, `drafts/**`. May be repeated."),
-    ],
-    out: Annotated[
-        Path | None,
-        option(
-            "FILE", "The file to write the ticket to. Without it, the held run continues with it.", "--out"
-        ),
-    ] = None,
-    run: Annotated[
-        str,
-        option(
-            "ID",
-            "The run that the ticket is for, by its id in the orchestrator. Without it, the ticket is for the "
-            "first run that uses it.",
-        ),
-    ] = "",
+    job: Annotated[str, option("NAME", "Job that the run executes.")],
+    asset: AssetOption,
+    out: OutOption = None,
+    run: RunOption = "",
     partition: Annotated[
         list[str] | None,
-        option("KEY", "A partition that the run may write; without it, any. May be repeated."),
+        option("KEY", "A partition that the run may write. Defaults to any partition. May be repeated."),
     ] = None,
-    purpose: Annotated[str, option("NAME", "Its only purpose; without it, any.")] = "",
-    minutes: Annotated[int, number(1, 10_080, "Minutes that it is valid for, including any wait.")] = 10_080,
+    purpose: Annotated[
+        str, option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.")
+    ] = "",
+    minutes: Annotated[
+        int,
+        number(
+            1,
+            10_080,
+            "Number of minutes until the ticket expires, including any time the run spends waiting.",
+        ),
+    ] = 10_080,
     strict: StrictOption = False,
     force: ForceOption = False,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Sign a launch ticket for a run with your own key.
+    """Authorize a run by signing a launch ticket with your own key.
 
-    If the run is held because nobody has asked for it, you need no file: the run continues under your credential.
+    If the run is paused because no one has authorized it, you don't need a ticket file. The run resumes under
+    your credential.
 
-    With --out, a code location submits the ticket with the steps of the run. If you also give the credential as a file,
-    the command needs no node.
+    With --out, the ticket is written to a file, which a code location can submit along with the run's steps.
+    If you also pass the credential as a file, the command does not need a node.
     """
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
     from comity.node.signing.counterparts import credentials_for_run, holder_under
@@ -95,15 +116,19 @@ def ticket(
     require_free(out, force=force)
     if out is None and not _is_held(hand, run):
         raise ConfigError(
-            "no held run has this id; name one with --run, or write the ticket to a file with --out"
+            "No matching paused run was found. Specify the ID of a paused run with --run, or write the"
+            " ticket to a file with --out."
         )
     record = launch_ticket(holder, words)
     further = [launch_ticket(holder_under(holder, other), words) for other in others]
     _deliver_tickets(hand, [record, *further], out, force=force)
-    which, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
+    which, where = (
+        f"run {run}" if run else "a single run",
+        f"written to {out}" if out else "which will now resume",
+    )
     file = str(out) if out else ""
     value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
-    show_lines(value, at.as_json, f"Ticket {record.id.hex()} for {which}, {where}")
+    show_lines(value, at.as_json, f"Signed ticket {record.id.hex()} for {which}, {where}")
 
 
 def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:

@@ -14,11 +14,12 @@ app = new_app()
 
 @command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
 def waiting(at: ListOptions) -> None:
-    """List the intents that wait, and what each of them needs.
+    """List pending intents and what each one is waiting for.
 
-    The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
-    an approval or a review which its people may give, and results that partners get as soon as somebody agrees. After
-    the list come the proposals of a new configuration version (epoch) that this organization has not signed.
+    The list includes this node's own intents, and partners' intents that your organization's vote deferred
+    for an approval or review that your people can provide. It also includes results that will be sent to
+    partners as soon as someone approves them. Finally, the command lists proposed configuration versions
+    (epochs) that your organization has not signed yet.
     """
     hand = at.hand()
     page = page_of(at, "waiting")

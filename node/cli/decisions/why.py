@@ -57,17 +57,19 @@ if TYPE_CHECKING:
 app = new_app()
 
 _UNRECOGNISED: Final = {
-    (True, False): "The publishers recognise this code, but with other installed packages.",
-    (True, True): "The publishers recognise this code and these installed packages, but not together.",
-    (False, True): "No publisher recognises this code. Run its preview, and accept it.",
-    (False, False): "No publisher recognises this code. Run its preview, and accept it.",
+    (True, False): (
+        "The publishers recognize this code, but only with a different set of installed packages."
+    ),
+    (True, True): "The publishers recognize this code and these installed packages, but not in combination.",
+    (False, True): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
+    (False, False): "No publisher recognizes this code. Run it in a preview, then accept the preview.",
 }
 """By whether reference values name the code, and the packages."""
 STANDINGS_OPEN: Final = frozenset({"asking", "deferred", "held"})
 
 FOUND_WRONG: Final = {
     "barred": "was invalidated",
-    "marked": "is tainted, because an input was invalidated",
+    "marked": "is tainted because an input was invalidated",
     "quarantined": "was invalidated",
     "rolled_back": "was invalidated",
 }
@@ -94,42 +96,48 @@ def why(
         str,
         argument(
             "WHAT",
-            "A run; an asset, if needed with .COLUMN or @PARTITION; or the id of an intent, a decision, a vote, a "
-            "start or a materialization record, or at least its first 6 digits.",
+            "A run ID, an asset (optionally followed by .COLUMN or @PARTITION), or the ID of an intent,"
+            " decision, vote, start record, or materialization record. You can shorten a record ID to its"
+            " first 6 characters.",
         ),
     ] = "",
     column: Annotated[
         str,
-        option("NAME", "Explain this column of the asset: what became of it, by which rule, and its class."),
+        option(
+            "NAME", "Explain one column of the asset: what happened to it, which rule applied, and its class."
+        ),
     ] = "",
     subject: Annotated[
         str | None,
         option(
             "ID",
-            "List the automated decisions about this person instead. WHAT is then an asset, or left out.",
+            "List the automated decisions made about this person instead. With this option, WHAT is"
+            " optional and must be an asset.",
         ),
     ] = None,
     full: Annotated[
-        bool, flag("--full", "Add the details: ids of records, trust tiers, starts, and older requests.")
+        bool, flag("--full", "Include details: record IDs, trust tiers, start records, and older requests.")
     ] = False,
 ) -> None:
-    """Explain what became of an asset, a column, a run or an intent.
+    """Explain what happened to an asset, column, run, or intent, and why.
 
-    The first line is the answer, also if several coalitions decide. The lines below it say who asked, who voted what,
-    and what is missing. Each cause has its code, its meaning, who can fix it, and the command for that.
+    The first line summarizes the result, even if several coalitions are involved. The remaining lines show
+    who made the request, how each member voted, and what is missing. Each cause is listed with its code, its
+    meaning, who can fix it, and the command to run.
 
-    For an asset the command explains the newest request and the current version. It also repeats the newest failures
-    that your code location has reported since the node started. For a run it explains the intent of each step.
+    For an asset, the command explains the latest request and the current version. It also shows the most
+    recent failures that your code location has reported since the node started. For a run, it explains the
+    intent of each step.
 
-    With [bold]--subject[/bold] it searches the assets whose metadata comity/subject names a column. The status is 1 if
-    an index is missing or was changed.
+    With [bold]--subject[/bold], the command searches assets that specify a subject column in their
+    comity/subject metadata. It exits with status 1 if a subject index is missing or has been modified.
     """
     if max(len(what), len(column)) > NAME_BYTES_MAX:
-        raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
+        raise ConfigError(f"Names must be between 1 and {NAME_BYTES_MAX} bytes long.")
     if column and (subject is not None or not what):
-        raise ConfigError("--column needs an asset, and does not go with --subject")
+        raise ConfigError("--column requires an asset and cannot be used with --subject.")
     if not what and subject is None:
-        raise ConfigError("name a run, an asset or an id; or a person, with --subject")
+        raise ConfigError("Specify a run, an asset, or a record ID. To look up a person, use --subject.")
     if not at.as_json and not at.coalition and at.hand().home.undecided is not None:
         _why_in_each(at, what, column, subject, full=full)
     elif subject is not None:
@@ -151,7 +159,8 @@ def _ask(at: CommonOptions, what: str, column: str) -> Reasons:
     reasons = at.hand().reader().why(what, column)
     if column and not reasons["column"]:
         raise ConfigError(
-            f"the node runs an earlier version of Comity. Restart it, or ask for {what}.{column}"
+            "The node is running an older version of Comity that does not support --column. Restart the"
+            f" node, or pass {what}.{column} as the argument instead."
         )
     return reasons
 
@@ -178,7 +187,7 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
             continue
         except ComityError:
             # The part of this coalition reports the error.
-            silent.append(f" The coalition {label(belonging, memberships)} gave no answer.")
+            silent.append(f" The coalition {label(belonging, memberships)} could not be queried.")
     headline = first_line(list(answers.values())) if answers else ""
     if headline:
         out.print(headline + "".join(silent))
@@ -191,7 +200,7 @@ def _why_in_each(at: CommonOptions, what: str, column: str, subject: str | None,
         here.hand()
         reasons = answers.get(coalition) or _ask(here, what, column)
         if _knows_nothing(reasons) and not all(map(_knows_nothing, answers.values())):
-            out.print("This coalition has no record of it.")
+            out.print("This coalition has no matching records.")
         else:
             _say_why(out, reasons, full=full, headline=headline, printed=printed)
 
@@ -234,7 +243,7 @@ def _say_why(
     if (answer := first_line([reasons])) != headline and not (headline and reasons.get("column")):
         out.print(answer)
     if "undecidable" in reasons:
-        out.print(f"No decision is possible: {reasons['undecidable']}.")
+        out.print(f"No decision is possible: {reasons['undecidable']}")
     requests, is_current = reasons["intents"], "realm" in reasons
     if reasons["what"] == "asset":
         meant = intents_meant(reasons) if is_current else []
@@ -246,13 +255,14 @@ def _say_why(
         _say_asset(out, reasons, full=full)
     elif full and reasons["what"] == "run":
         count = len(requests) + reasons["intents_more"]
-        intents = "one intent is" if count == 1 else f"{count or 'no'} intents are"
-        out.print(f"Run {named(reasons['name'])}: {intents} known here.")
+        intents = "one intent" if count == 1 else f"{count or 'no'} intents"
+        out.print(f"Run {named(reasons['name'])}: this node knows of {intents}.")
     elif full and reasons["what"] != "intent":
         out.print(
-            f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']}: the intent behind it."
+            f"{reasons['what'].replace('_', ' ').capitalize()} {reasons['name']} belongs to the following"
+            " intent."
         )
-    _say_refused(out, reasons["refused"], [] if printed is None else printed)
+    _say_refused(out, reasons, [] if printed is None else printed)
     for step in reasons["unasked"]:
         _say_unasked(out, step)
     for request in requests:
@@ -261,11 +271,11 @@ def _say_why(
         out.print(f"{reasons['intents_more']} older intents are not shown.")
 
 
-def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[str]) -> None:
+def _say_refused(out: Console, reasons: Reasons, printed: list[str]) -> None:
     from comity.node.messages.catalogue import page_for
     from comity.protocol.pooling.records import is_answer
 
-    for refusal in refusals:
+    for refusal in reasons["refused"]:
         if is_of_copy(refusal):
             if refusal["message"] in printed:
                 continue
@@ -274,7 +284,7 @@ def _say_refused(out: Console, refusals: Iterable[BridgeRefusal], printed: list[
         line = f"  {visible(refusal['message'])}"
         # Each coalition keeps a step's message, so its commands may be about another one than this answer.
         out.print(line if is_of_copy(refusal) or running().is_local else Verbatim(line))
-        if is_answer(refusal["message"].partition(" ")[0]):
+        if is_of_copy(refusal) and is_answer(reasons["name"]):
             # The message about an answer has its own advice. That of the codes is for assets.
             continue
         for code in refusal["codes"]:
@@ -288,10 +298,10 @@ def _refusal_heading(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
     if is_of_copy(refusal):
         if "has_copy" in refusal:
-            return "The node holds back a version that was written"
-        return "A copy for partners was withheld"
+            return "A version was written, but the node is blocking further sharing"
+        return "A copy was withheld from partners"
     if not refusal["step"]:
-        return "Refused before its first step"
+        return "Refused before the first step"
     return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
 
 
@@ -299,8 +309,8 @@ def _say_unasked(out: Console, step: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
     from comity.node.messages.sentences import STANDINGS
 
-    out.print(f"Step {named(step['step'])}: {step['standing']}, {STANDINGS[step['standing']]}")
-    out.print(f"  wanted: {slots_of(step['assets'])}, since {when(step['at'])}")
+    out.print(f"Step {named(step['step'])}: {step['standing']} ({STANDINGS[step['standing']]})")
+    out.print(f"  requested: {slots_of(step['assets'])}, waiting since {when(step['at'])}")
     for cause in step["causes"]:
         say_term(out, "because", cause, "", ("node", "cause"), step)
 
@@ -308,12 +318,12 @@ def _say_unasked(out: Console, step: WaitingSummary) -> None:
 def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
     slot = slot_of(reasons["name"], reasons["partition"] or "")
     if reasons["observed"]:
-        out.print("  Its steps run as before. This report shows what the rules would do:")
+        out.print("  Its steps run without enforcement. To see what the rules would do, run:")
         out.print(f"    comity audit-mode report --asset {word(reasons['name'])}")
     if full and reasons["actuation"]:
         out.print(
-            f"{slot}: the newest committed version known here is {short(reasons['actuation'])}, generation"
-            f" {reasons['generation']}."
+            f"{slot}: the latest committed version known to this node is {short(reasons['actuation'])},"
+            f" generation {reasons['generation']}."
         )
     for mark in reasons["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
@@ -321,7 +331,7 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
     if reasons["wrong"] is None:
         for cause in reasons.get("barred", ()):
-            out.print(f"  no step may read it, because {cause['message']} [{cause['code']}]")
+            out.print(f"  steps cannot read this version, because {cause['message']} [{cause['code']}]")
     _say_wrong(out, reasons)
     if reasons["actuation"] or reasons["wrong"] is not None or reasons["observed"]:
         return
@@ -330,13 +340,14 @@ def _say_asset(out: Console, reasons: Reasons, *, full: bool) -> None:
     elif not reasons["governed"] or reasons["intents"]:
         return
     elif has_member(reasons["name"], [reasons["member"]]):
-        out.print("  This dry run shows what would be decided:")
+        out.print("  To see how a write would be decided, do a dry run:")
         path = AssetName.of_id(reasons["name"]).path
         path += f"@{reasons['partition']}" if reasons["partition"] else ""
         out.print(f"    comity intent explain --asset {word(path)}")
     else:
         out.print(
-            "  Its writer's node may hold a version. This node gets the records when a step here reads it."
+            "  The node that writes this asset may have a version. This node receives the records only when"
+            " a local step reads the asset."
         )
         out.print("    comity node status")
 
@@ -347,13 +358,13 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
     if decided is None or not decided["outputs"]:
         return
     for origin in request["column_classes"]:
-        source = f"the column {named(origin['column'])} of " if origin["column"] else ""
+        source = f"column {named(origin['column'])} of " if origin["column"] else ""
         whence = (
-            f", from {source}{visible(origin['asset']) or 'an input'}"
+            f", inherited from {source}{visible(origin['asset']) or 'an input'}"
             if origin["asset"] != reasons["name"]
             else ""
         )
-        out.print(f"  It has the class {origin['data_class']}{whence or ', which is given in this asset'}.")
+        out.print(f"  The column has the class {origin['data_class']}{whence or ', assigned in this asset'}.")
     outputs = [part for part in decided["outputs"] if part["partition"] == reasons["partition"]]
     output = (outputs or decided["outputs"])[0]
     declared = {name.casefold(): name for name in declared_for(request["intent"], output)}
@@ -363,10 +374,10 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
         if column in map(str.casefold, columns_of(obligation["parameters"], [reasons["column"]]))
     ]
     for obligation in obligations:
-        out.print(f"  under the obligation: {term(obligation)}")
+        out.print(f"  obligation: {term(obligation)}")
     is_explained = bool(request["column_classes"] or obligations)
     if not is_explained and (reasons["column_stored"] or column in declared):
-        out.print("  The records give it no class, such as personal.")
+        out.print("  The records do not assign the column a class, such as personal.")
     causes = causes_of(request)
     in_causes = {name for cause in causes for name in listed_in(cause, "columns")}
     if request["classes_withheld"] and not causes_of_classes(causes, request["classes_withheld"]):
@@ -380,11 +391,11 @@ def _say_column(out: Console, reasons: Reasons, request: ReasonIntent) -> None:
 def _say_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
     """Print the causes that may explain a dropped column which no cause names."""
     for sentence in dict.fromkeys(map(term, causes)):
-        out.print(f"  perhaps because {sentence}")
+        out.print(f"  possibly because {sentence}")
     if not causes:
         out.print(
-            "  No vote in this coalition names it. If another coalition decides on the asset, too, that one has"
-            " dropped it."
+            "  No vote in this coalition mentions the column. If another coalition also governs the asset,"
+            " that coalition dropped it."
         )
 
 
@@ -392,21 +403,24 @@ def _why_governed(reasons: Reasons) -> str:
     """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
     for asked in reasons["intents"]:
         if is_offered(asked["intent"], reasons["name"]):
-            return "No policy names it. It is judged because it is offered for pooled queries."
+            return "No policy lists this asset. It is evaluated because it is offered for pooled queries."
         for version in asked["intent"]["inputs"].values():
             if classes := ", ".join(version.get("data_classes", ())):
-                return f"No policy names it. It is classed {classes} because its input {version.get('asset', '')} is."
-    return "No policy names it. It is judged because the step has an input that a policy covers."
+                return (
+                    f"No policy lists this asset. It inherits the class {classes} from its input"
+                    f" {version.get('asset', '')}."
+                )
+    return "No policy lists this asset. It is evaluated because a policy covers one of the step's inputs."
 
 
 def _say_wrong(out: Console, reasons: Reasons) -> None:
     """Print the state of a version that was found wrong, the reasons, and what to do."""
     if (wrong := reasons["wrong"]) is None:
         return
-    which = f"Generation {wrong['generation']}, written last,"
-    # In any other state, "It" would be the newer request, of which the first line speaks.
+    which = f"The most recently written version (generation {wrong['generation']})"
+    # In any other state, "This version" would be the newer request, of which the first line speaks.
     if not reasons.get("realm") or verdict_on_asset(reasons).state in (State.INVALIDATED, State.TAINTED):
-        which = "It" if wrong["actuation"] == reasons["actuation"] else which
+        which = "This version" if wrong["actuation"] == reasons["actuation"] else which
     out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
     _say_why_wrong(out, wrong)
 
@@ -427,16 +441,20 @@ def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full:
     words = STANDINGS.get("stopped" if cannot_begin(asked) else standing, "")
     meaning = permit_use(request, reasons["now"]) if of_permit else words
     if standing == "refused" and decided is not None and decided["outcome"] == "defer":
-        standing, meaning = "left out", "its permit covers only other outputs; run the step again later"
+        standing, meaning = (
+            "not included",
+            "the permit covers only the step's other outputs; rerun the step later",
+        )
     # People pass on the id of an intent that still waits.
     number = f" {short(asked['intent'])}" if full or asked["open"] else ""
-    out.print(f"Intent{number} of {asked['member']}: {standing}" + (f", {meaning}" if meaning else ""))
+    detail = f", {meaning}" if of_permit else f" ({meaning})" if meaning else ""
+    out.print(f"Intent{number} from {asked['member']}: {standing}{detail}")
     wanted = slots_of(asked["assets"], reasons["name"] if reasons["what"] == "asset" else "")
     step = f", step {named(asked['step'])}" if asked["step"] else ""
-    out.print(f"  wanted: {wanted}, for {asked['purpose']}, in {asked['realm']}")
+    out.print(f"  requested: {wanted}, for {asked['purpose']}, in {asked['realm']}")
     out.print(f"  by {asked['requester']}, in run {named(asked['run'])}{step}, {when(asked['at'])}")
     if newer := asked.get("replaced_by"):
-        out.print(f"  it was replaced: its run has asked anew, and intent {short(newer)} counts now")
+        out.print(f"  replaced by intent {short(newer)}, because the run submitted a new request")
     _say_code(out, request)
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
@@ -452,7 +470,10 @@ def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full:
         if reasons["what"] != "asset" or row["asset"] == reasons["name"]
     ]
     if decided is not None and standing in STANDINGS_OPEN and not cannot_begin(asked) and not request["work"]:
-        out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
+        out.print(
+            f"  the earlier decision from {when(decided['t'])} no longer applies, because a new vote was"
+            " requested"
+        )
     elif decided is not None:
         say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written)
     if decided is None or standing in STANDINGS_OPEN:
@@ -471,8 +492,8 @@ def _say_code(out: Console, request: ReasonIntent) -> None:
         return
     code, before = request["intent"]["body"]["code"], request["code_before"]
     revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
-    changed = f"; the code was changed in between, before it was {short(before)}" if before else ""
-    out.print(f"  asked with the code {short(code['digest'])}{revision}{changed}")
+    changed = f"; the code has changed from {short(before)}" if before else ""
+    out.print(f"  requested with code {short(code['digest'])}{revision}{changed}")
 
 
 def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]]) -> None:
@@ -481,25 +502,25 @@ def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]
         assets = [
             named(name) for name, rows in by_asset.items() if any(other["record"] == record for other in rows)
         ]
-        period = f"{when(row['at'])}, until {when(row['not_after'])}"
-        out.print(f"  code of {first_of(assets)}: {statement_text(row)}, {period}")
+        period = f"{when(row['at'])}, valid until {when(row['not_after'])}"
+        out.print(f"  code for {first_of(assets)}: {statement_text(row)}, {period}")
         if row["state"] != "counts":
-            out.print(f"    which counted then, and does not count now: {row['why'] or row['state']}")
+            out.print(f"    valid when the decision was made, but no longer: {row['why'] or row['state']}")
 
 
 def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
     """Print who approved an intent, until when, and why an approval does not count."""
     for approval in approvals:
-        classes = f", {', '.join(approval['classes'])}" if approval["classes"] else ""
-        until = f", until {when(approval['not_after'])}" if approval["not_after"] else ""
+        classes = f" ({', '.join(approval['classes'])})" if approval["classes"] else ""
+        until = f", valid until {when(approval['not_after'])}" if approval["not_after"] else ""
         out.print(
-            f"  approved by {approval['by'] or 'somebody'}{classes} of {approval['member']},"
+            f"  approved by {approval['by'] or 'someone'}{classes} from {approval['member']},"
             f" {when(approval['at'])}{until}"
         )
         if approval["reason"]:
-            out.print(f"    which does not count now: {approval['why']} [{approval['reason']}]")
+            out.print(f"    this approval is not currently valid: {approval['why']} [{approval['reason']}]")
         elif approval["why"]:
-            out.print(f"    which changes nothing: {approval['why']}")
+            out.print(f"    this approval has no effect: {approval['why']}")
 
 
 def permit_use(request: ReasonIntent, now: int) -> str:
@@ -514,9 +535,13 @@ def permit_use(request: ReasonIntent, now: int) -> str:
             gone = "; the staged result was discarded" if last["discarded"] and not is_served(last) else ""
             if kind == "actuation" and (wrong := rows[-1]["wrong"]) is not None:
                 gone += f"; generation {wrong['generation']} {FOUND_WRONG[wrong['state']]}"
-            return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
+            return f"and {done}{part} at {when(rows[-1]['at'])}{run}{gone}"
     expires = request["decision"]["expires"] if request["decision"] is not None else 0
-    return f"but expired since {when(expires)}" if now >= expires else f"may start until {when(expires)}"
+    return (
+        f"but the permit expired at {when(expires)}"
+        if now >= expires
+        else f"and must start before {when(expires)}"
+    )
 
 
 def _is_unfinished(request: ReasonIntent) -> bool:
@@ -529,18 +554,19 @@ def _is_unfinished(request: ReasonIntent) -> bool:
 def _say_open(out: Console, asked: IntentDetails) -> None:
     """Print the state of an undecided intent: who said what, why, and what is missing."""
     if asked["standing"] == "seen" and not asked["open"]:
-        out.print(f"  it could be decided until {when(asked['body']['expires'])}")
+        out.print(f"  the deadline for a decision was {when(asked['body']['expires'])}")
     is_unasked = asked.get("asks") == 0 and asked["standing"] == "held"
     if is_unasked:
         out.print(
-            "  nobody was asked yet: the node starts, or waits at most 30 s for the device of COMITY_ATTESTER"
+            "  no votes have been requested yet: the node is starting, or is waiting up to 30 seconds for"
+            " the device specified by COMITY_ATTESTER"
         )
     if not is_unasked:
         for member, vote in asked.get("votes", {}).items():
             if vote in VOTES:
                 out.print(f"  {member}: {vote}")
                 continue
-            say_term(out, f"{member} gave no vote:", {"code": vote}, "", ("decline",), asked)
+            say_term(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), asked)
     for cause in asked.get("causes", ()):
         say_term(out, because_open(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked)
     for need in asked.get("needs", ()):
@@ -554,7 +580,10 @@ def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
     if is_lacking and not asked["evidence"]:
-        out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
+        out.print(
+            "  evidence: none, tier 0. `comity exec` can measure a command only if it runs the same Python"
+            " interpreter as Comity."
+        )
     for evidence in (entry for entry in asked["evidence"] if "lines" in entry):
         shows_all = is_lacking or evidence["type"] != "software"
         if not shows_all and not full:
@@ -575,11 +604,20 @@ def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
                 f"      {_UNRECOGNISED[evidence['code_recognised'], evidence['distributions_recognised']]}"
             )
         if not evidence.get("publishers"):
-            out.print("      Tiers 2 and 3 need a publisher: comity coalition upgrade --publisher MEMBER")
+            out.print(
+                "      Tiers 2 and 3 require a member that publishes reference values:",
+                "        comity coalition upgrade --publisher MEMBER",
+            )
         elif evidence["type"] == "software" and evidence["tier"]:
-            out.print("      Tiers 2 and 3 need a device: set COMITY_ATTESTER, as docs/attestation.md says.")
+            out.print(
+                "      Tiers 2 and 3 require attestation hardware. Set COMITY_ATTESTER as described in"
+                " docs/attestation.md."
+            )
         elif deciding in ("code", "lock", "platform"):
-            out.print(f"      {' or '.join(evidence['publishers'])} can recognise it, at its own node:")
+            out.print(
+                f"      {' or '.join(evidence['publishers'])} can mark this context as trusted by running"
+                " the following on their node:"
+            )
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
@@ -589,19 +627,19 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
         is_newest = row["record"] == reasons["actuation"]
-        newest = ", the newest" if is_newest else ""
+        newest = " (latest)" if is_newest else ""
         is_shown = reasons["wrong"] == row["wrong"] and (is_newest or not row["marks"])
         if not full and not row["discarded"] and (is_shown or not (row["wrong"] or row["marks"])):
             continue
         if row["kind"] == "start":
             out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
         elif is_served(row):
-            out.print(f"  read for queries, and not stored: {row['asset']}{at}, {when(row['at'])}")
+            out.print(f"  read for queries but not stored: {row['asset']}{at}, {when(row['at'])}")
         else:
             state, record = version_state(str(row["state"])), f", {short(row['record'])}" if full else ""
             out.print(f"  {state}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
             for cause in row["discarded"]:
-                say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, request["intent"])
+                say_term(out, "  discarded because", cause, "", _OF_DISCARDS, request["intent"])
             # The marks of the version that the answer begins with are printed there.
             if not is_newest:
                 for mark in row["marks"]:
@@ -614,17 +652,20 @@ def _say_work(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bo
 def _say_scope(out: Console, written: Iterable[WrittenVersion]) -> None:
     """Say that withheld columns are missing only from the table that Comity has seen."""
     if any(version["columns_withheld"] or version.get("columns_unnamed") for version in written):
-        out.print("  this concerns the table that the step returned, and no file that its code wrote itself")
+        out.print(
+            "  this applies only to the table that the step returned, not to any files that its code wrote"
+            " directly"
+        )
 
 
 def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, has_failed: bool) -> None:
     """Say if a permit has no recorded start, or a start has no recorded result."""
     if _is_unfinished(request) and not cannot_begin(request["intent"]):
         out.print(
-            "  no result is recorded: the step failed, for the reason above"
+            "  no result was recorded, because the step failed for the reason shown above"
             if has_failed
-            else "  no result is recorded yet; if the run has ended, correct the error in its log, and run the"
-            " step again"
+            else "  no result has been recorded yet. If the run has finished, fix the error shown in its"
+            " log and rerun the step."
         )
     decided = request["decision"]
     if decided is None or decided["kind"] != "permit" or request["work"] or cannot_begin(request["intent"]):
@@ -632,7 +673,7 @@ def _say_unfinished(out: Console, request: ReasonIntent, reasons: Reasons, *, ha
     if request["intent"]["standing"] in STANDINGS_OPEN:
         return
     if reasons["now"] >= decided["expires"]:
-        validity = "it has ended, and the step asks again when it runs"
+        validity = "the permit has expired, so the step will request a new one the next time it runs"
     else:
-        validity = f"it holds until {when(decided['expires'])}"
-    out.print(f"  no start under this permit is known here; {validity}")
+        validity = f"the permit is valid until {when(decided['expires'])}"
+    out.print(f"  this node has no record of the step starting; {validity}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.intent_words import MODES, because, cannot_begin, declared_for
+from comity.node.cli.decisions.intent_words import MODES, cannot_begin, declared_for, is_decisive
 from comity.node.cli.terminal.words import slot_of, term
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.engine_media_types import withheld_in_words
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     )
 
 DROPPED: Final = "dropped"
-OUTDATED: Final = "A stricter policy is in force now, so materialize it again."
+OUTDATED: Final = "A stricter policy is now active, so rematerialize the asset."
 _REPLACED: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
 _ROW_FILTERS: Final = frozenset({*CONDITIONS, "min_count", "min_group_rows"})
-_FOLLOWED: Final = re.compile(r" \(class [^()]*\)\Z")
+_FOLLOWED: Final = re.compile(r" \([^()]*\)\Z")
 """The end of a cause's sentence that names classes and their origin. The lines below the first have it."""
 
 
@@ -181,13 +181,15 @@ def verdict_on_asset(reasons: Reasons, *, of_version: bool = False) -> Verdict:
     if is_outdated(reasons):
         notes.append(OUTDATED)
     if reasons.get("unvouched"):
-        notes.append("It has no voucher in force.")
+        notes.append("The asset has no valid voucher.")
     if reasons["actuation"] and not reasons["governed"] and not any(map(_reads_governed_data, requests)):
-        notes.append("No policy covers it now, so newer writes leave no record.")
+        notes.append("No policy currently covers the asset, so new writes are not recorded.")
     if len(failures) < len(reasons["refused"]):
         has_copy = all(refusal.get("has_copy") for refusal in reasons["refused"] if refusal not in failures)
-        uncopied = "The answer has not left." if is_answer(asset) else "A copy for partners was withheld."
-        notes.append("Partners get no further copy or key." if has_copy else uncopied)
+        uncopied = (
+            "The response has not been sent." if is_answer(asset) else "A copy was withheld from partners."
+        )
+        notes.append("Partners will not receive any more copies or keys." if has_copy else uncopied)
     return replace(verdict, notes=tuple(notes))
 
 
@@ -200,12 +202,17 @@ def _notes_on_version(reasons: Reasons, state: State) -> list[str]:
     wrong, is_barred = reasons["wrong"], bool(reasons.get("barred"))
     is_earlier = bool(reasons["actuation"]) and state < State.TAINTED and state is not State.INVALIDATED
     if wrong is None and is_barred:
-        return ["No step may read its newest version now."]
+        return ["Steps are currently blocked from reading the latest version."]
     if not is_earlier:
         return []
     if wrong is not None and is_barred and wrong["actuation"] == reasons["actuation"]:
-        return [f"The earlier generation {wrong['generation']} was invalidated, and no step may read it."]
-    return ["An earlier version is the newest on record."]
+        return [
+            (
+                f"An earlier version (generation {wrong['generation']}) was invalidated, so steps cannot"
+                " read it."
+            )
+        ]
+    return ["The latest recorded version comes from an earlier request."]
 
 
 def _reads_governed_data(request: ReasonIntent) -> bool:
@@ -297,7 +304,7 @@ def failures_of(request: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list
     """Return why the newest work for an intent failed, if that is known."""
     work = request["work"]
     if work and work[-1]["discarded"] and not is_served(work[-1]):
-        return [f"its result was discarded, because of {term(cause)}" for cause in work[-1]["discarded"]]
+        return [f"its result was discarded: {term(cause)}" for cause in work[-1]["discarded"]]
     runs = {request["intent"]["run"], *(row["run"] for row in work)}
     last = max((row["at"] for row in work), default=request["intent"]["at"])
     # The step of a graph has the graph's name before its own.
@@ -341,7 +348,7 @@ def _verdict(explanation: Reasons, request: ReasonIntent, asset: str) -> Verdict
         return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
     if decided is None or not decided["outputs"]:
         groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
-        decisive = [row for group in groups for row in group["causes"] if because(group, row) == "because"]
+        decisive = [row for group in groups for row in group["causes"] if is_decisive(group, row)]
         ranked = _reasons(sorted(decisive or asked["causes"], key=lambda cause: not cause["rule"]))
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
@@ -384,7 +391,7 @@ def _written_verdict(verdict: Verdict, version: WrittenVersion) -> Verdict:
         return replace(verdict, state=State.WRITTEN)
     if wrong["state"] == "marked":
         return replace(
-            verdict, state=State.TAINTED, notes=("It is tainted, because an input was invalidated.",)
+            verdict, state=State.TAINTED, notes=("It is tainted because an input was invalidated.",)
         )
     notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
     return replace(verdict, state=State.INVALIDATED, reasons=_reasons(wrong["causes"]), notes=notes)
@@ -398,7 +405,7 @@ def _label(reasons: Reasons, asked: IntentDetails, asset: str, version: WrittenV
     label = slot_of(asset, version["partition"] if version else reasons["partition"] or only)
     beside = [] if asked["realm"] == reasons["realm"] else [f"in the environment {asked['realm']}"]
     if count > 1 and reasons["what"] != "asset":
-        done = f"the last of {version['partitions']} written, of " if version else ""
+        done = f"latest of {version['partitions']} written, out of " if version else ""
         beside.append(f"{done}{count} requested partitions")
     return f"{label} ({', '.join(beside)})" if beside else label
 
@@ -441,7 +448,7 @@ def _drops(
     if not dropped:
         for name in classes:
             yield Effect(
-                f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name]))
+                f"without the columns in the class {name}", "", _reasons(causes_of_classes(causes, [name]))
             )
 
 
@@ -462,9 +469,9 @@ def _effects(
         names = columns_of(obligation["parameters"], stored or ([column] if column else []))
         if not names and (wanted := obligation["parameters"].get("class")):
             how = (
-                f"without a column of the class {wanted} to mask"
+                f"with no column in the class {wanted} to mask"
                 if stored
-                else f"with the class {wanted} {_REPLACED[obligation['code']]}"
+                else f"with the columns in the class {wanted} {_REPLACED[obligation['code']]}"
             )
             yield Effect(how, "", _obligation_reasons(request, causes, obligation))
         for name in names:
@@ -472,7 +479,7 @@ def _effects(
             if not has or name.casefold() in has:
                 yield Effect(_REPLACED[obligation["code"]], name, reasons)
             elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
-                yield Effect(f"without a column {named(name)} to mask", "", reasons)
+                yield Effect(f"with no column named {named(name)} to mask", "", reasons)
 
 
 def _obligation_reasons(

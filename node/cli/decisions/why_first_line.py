@@ -40,31 +40,33 @@ _SENTENCES: Final = {
     State.STOPPED: "The step for {} was stopped",
     State.INVALIDATED: "{} was invalidated",
     State.DEFERRED: "{} is deferred",
-    State.HELD: "{} is not decided yet, because too few members have voted",
-    State.UNASKED: "{} is waiting, and the members cannot be asked yet",
-    State.ASKING: "{} is not decided yet, and the members are being asked",
-    State.SEEN: "{} was requested by a partner, and no decision is known here",
-    State.BARRED: "{} was permitted, but the permit no longer counts. Run the step again",
-    State.EXPIRED: "The request for {} has expired without a decision",
-    State.WITHDRAWN: "The request for {} was withdrawn before a decision",
-    State.RECORDED: "{} was written, but this node does not hold its request or its permit",
-    State.AUDITED: "{} is in audit mode, so no rule is enforced and no write is recorded",
-    State.UNGOVERNED: "{} is not governed: no policy covers it, so Comity neither decides nor records its writes",
-    State.UNKNOWN: "{} is governed, but this node knows no request for it and no write",
+    State.HELD: "{} is undecided because too few members have voted",
+    State.UNASKED: "{} is waiting, and votes cannot be requested yet",
+    State.ASKING: "{} is undecided while votes are being collected",
+    State.SEEN: "{} was requested by a partner, and this node has not received a decision",
+    State.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
+    State.EXPIRED: "The request for {} expired without a decision",
+    State.WITHDRAWN: "The request for {} was withdrawn before it was decided",
+    State.RECORDED: "{} was written, but its request or permit is not stored on this node",
+    State.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",
+    State.UNGOVERNED: (
+        "{} is not governed. No policy covers it, so Comity does not evaluate or record its writes"
+    ),
+    State.UNKNOWN: "{} is governed, but this node has no record of any request or write for it",
 }
 _UNWRITTEN: Final = {
-    State.SERVED: "and was read for queries, which stores no version",
-    State.OFFERED: "only to be read for questions",
-    State.BEGUN: "and its step has started, but no write is recorded",
-    State.LAPSED: "but the permit has expired and no write is recorded",
-    State.PERMITTED: "but no write is recorded yet",
+    State.SERVED: "and was read for queries without storing a version",
+    State.OFFERED: "but only to be read for pooled queries",
+    State.BEGUN: "and its step has started, but no write has been recorded",
+    State.LAPSED: "but the permit has expired and no write has been recorded",
+    State.PERMITTED: "but no write has been recorded yet",
 }
 _WRITTEN: Final = (State.WRITTEN, State.TAINTED, State.INVALIDATED)
-_UNSEEN: Final = "Comity has not seen the columns of this version."
-_CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
-_UNLISTED: Final = "the export's list does not have it"
+_UNSEEN: Final = "Comity did not observe the columns of this version."
+_CHECKED: Final = "Comity did not modify the table, and only checked that it complies with the permit."
+_UNLISTED: Final = "it is not in the export's allowlist"
 _IF_RENAMED: Final = (
-    "If this column was renamed before it had its class, its values may remain under another name."
+    "If this column was renamed before it was classified, its values may still be present under another name."
 )
 _FATES: Final = {
     DROPPED: "drops",
@@ -79,7 +81,7 @@ def first_line(answers: Sequence[Reasons]) -> str:
     """Answer the question in one line, from the answers of one coalition or of several."""
     first = answers[0]
     if any("realm" not in answer for answer in answers):
-        return "The node runs an earlier version of Comity. Restart it to get the answer in one line."
+        return "The node is running an older version of Comity. Restart it to get a one-line summary."
     if first["what"] != "asset":
         return _run_line(answers)
     if column := next((answer["column"] for answer in answers if answer["column"]), ""):
@@ -98,17 +100,17 @@ def _run_line(answers: Sequence[Reasons]) -> str:
     refusals = [row for answer in answers for row in answer["refused"] if not is_of_copy(row)]
     failed = {part.step for part in verdicts if part.state <= State.STOPPED or part.state is State.WRITTEN}
     if run and (others := [row for row in refusals if row["step"] not in failed]):
-        where = f"at the step {named(others[0]['step'])}" if others[0]["step"] else "before its first step"
+        where = f"at step {named(others[0]['step'])}" if others[0]["step"] else "before its first step"
         if not any(verdict.state in (State.REFUSED, State.FAILED) for verdict in verdicts):
             return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
     if not verdicts:
-        return f"{run} has no intent that this node knows."
+        return f"{run} has no intents on this node."
     verdicts = [part for part in verdicts if part.state not in (State.SERVED, State.OFFERED)] or verdicts
     worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
     if len(verdicts) == 1 or any(answer["intents_more"] for answer in answers):
         return f"{run}: {_asset_line(worst)}" if run else _asset_line(worst)
     written = sum(part.state in _WRITTEN for part in verdicts)
-    count = f"{run or 'The step'} has a recorded write for {written} of {len(verdicts)} requested assets."
+    count = f"{run or 'The step'} has recorded writes for {written} of {len(verdicts)} requested assets."
     return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
 
 
@@ -125,9 +127,9 @@ def _asset_line(verdict: Verdict) -> str:
     elif verdict.state in _UNWRITTEN:
         line = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
     elif not limits and is_answer(verdict.asset):
-        line = f"{name} was written as the answer to a question."
+        line = f"{name} was written as the response to a pooled query."
     elif not limits:
-        line = f"{name} was written, and no rule restricted it."
+        line = f"{name} was written without restrictions."
     elif verdict.is_checked:
         line = _because(f"{name} was permitted{limits}", reasons) + f" {_CHECKED}"
     elif verdict.columns:
@@ -164,39 +166,46 @@ def _column_line(verdict: Verdict, column: str) -> str:
     name, asset, key = named(column), verdict.label, column.casefold()
     is_written = verdict.state in _WRITTEN
     if not is_written and verdict.state not in _UNWRITTEN:
-        return f"No record says what became of the column {name}. {_asset_line(verdict)}"
+        return f"There is no record of what happened to the column {name}. {_asset_line(verdict)}"
     about = [effect for effect in verdict.effects if effect.column.casefold() == key]
     fate = next((effect.fate for effect in _strictest(about)), "")
     reasons = [reason for effect in about if effect.fate == fate for reason in effect.reasons]
     takes_any = not verdict.declared and not verdict.is_listed
     is_declared = takes_any or key in {other.casefold() for other in verdict.declared}
-    undeclared = _UNLISTED if verdict.is_listed else "neither the definition nor a policy names it"
+    undeclared = _UNLISTED if verdict.is_listed else "neither the asset definition nor any policy lists it"
     copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
     permit = f"The permit for {asset}"
     if not verdict.columns:
         if fate:
             answer = _because(f"{permit} {_FATES[fate]} the column {name}", reasons)
         elif not is_declared:
-            answer = f"{permit} has no column {name}: {undeclared}."
+            answer = f"{permit} does not include the column {name}: {undeclared}."
         elif verdict.declared:
             answer = f"{permit} allows the column {name}."
         else:
             answer = (
-                f"The records of {asset} do not know a column {name}, and the permit has no rule against it."
+                f"The records for {asset} do not mention a column named {name}, and the permit does not"
+                " forbid it."
             )
-        answer += f" {_UNSEEN}" if is_written else " No write is recorded."
+        answer += f" {_UNSEEN}" if is_written else " No write has been recorded."
     elif fate and verdict.is_checked:
-        answer = f"{permit} does not allow the column {name}, and Comity saw the table without it"
+        answer = (
+            f"{permit} does not allow the column {name}, and Comity confirmed that the table does not"
+            " contain it"
+        )
         answer = _because(answer, reasons)
     elif fate:
         answer = _fate_line(verdict, column, fate, reasons)
     elif key in {other.casefold() for other in verdict.columns}:
         answer = f"The column {name} of {asset} was kept."
     elif copies:
-        answer = f"{asset} has no column {name}."
+        answer = f"{asset} has no column named {name}."
     else:
         cause = _cause_of_absence(verdict) if is_declared else undeclared
-        answer = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."
+        answer = (
+            f"{asset} has no column named {name}: {cause}. Its columns are"
+            f" {first_of([*map(named, verdict.columns)])}."
+        )
     invalidated = ["This version was invalidated."] if verdict.state is State.INVALIDATED else []
     return " ".join((answer, *copies, *invalidated))
 
@@ -204,14 +213,18 @@ def _column_line(verdict: Verdict, column: str) -> str:
 def _cause_of_absence(verdict: Verdict) -> str:
     """Why a version lacks a column that no rule of the verdict names."""
     if verdict.is_checked:
-        return "Comity saw the table without it"
+        return "it was absent when Comity checked the table"
     if verdict.unnamed:
-        return "it is among the withheld columns that no record names, or the step's table lacked it"
+        return (
+            "either it is one of the withheld columns whose names are not recorded, or the step did not"
+            " return it"
+        )
     if not verdict.declared and verdict.effects:
         return (
-            "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
+            "no rule mentions it, so it is missing from an input, the step omitted it, or the SQL derived"
+            " it from a withheld column"
         )
-    return "no rule drops it, so an input lacks it or the step left it out"
+    return "no rule drops it, so either it is missing from an input or the step omitted it"
 
 
 def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:
@@ -222,12 +235,14 @@ def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str])
     is_known = key in map(str.casefold, (*verdict.withheld, *verdict.lacking))
     if verdict.unnamed is None:
         line = _because(f"The permit for {asset} does not allow the column {name}", reasons)
-        line += " The table was written without it."
+        line += " The table was written without that column."
     elif key in map(str.casefold, verdict.withheld):
-        line = _because(f"The column {name} of {asset} is withheld", reasons)
+        line = _because(f"The column {name} of {asset} was withheld", reasons)
     else:
         line = _because(
-            f"{asset} has no column {name}: the step did not return it. Its permit would drop it", reasons
+            f"{asset} has no column named {name}, because the step did not return it. The permit would have"
+            " dropped it anyway",
+            reasons,
         )
     return line if is_known else f"{line} {_IF_RENAMED}"
 
@@ -237,7 +252,7 @@ def _because(opening: str, reasons: Iterable[str]) -> str:
     unique = list(dict.fromkeys(reasons))
     if len(unique) > 1:
         clauses = [_FULL_STOP.sub("", reason) for reason in unique[:REASONS_MAX]]
-        more = " There are more reasons." if len(unique) > REASONS_MAX else ""
+        more = " Other reasons also apply." if len(unique) > REASONS_MAX else ""
         return f"{opening}: {'; '.join(clauses)}.{more}"
     text = f"{opening}: {unique[0]}" if any(unique) else opening
     return text if text.endswith((".", "]")) else f"{text}."

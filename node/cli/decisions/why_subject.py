@@ -27,9 +27,9 @@ _STATES: Final = {
     "quarantined": "was invalidated and quarantined",
 }
 _PROBLEMS: Final = {
-    "missing": "its index is missing or cannot be read",
-    "changed": "its index was changed",
-    "key_missing": "the node directory lacks the secret that its index was made with",
+    "missing": "its index is missing or unreadable",
+    "changed": "its index has been modified",
+    "key_missing": "the secret used to build its index is missing from the node directory",
 }
 
 
@@ -41,7 +41,9 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
         typer.Exit: an index could not be searched, so the list may be incomplete.
     """
     if not (text := subject_text(subject)):
-        raise ConfigError("--subject is empty: give the value that the column of subjects has for the person")
+        raise ConfigError(
+            "--subject is empty. Pass the value that identifies the person in the asset's subject column."
+        )
     hand = at.hand()
     asset, partition = asset_and_partition(what)
     report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
@@ -60,7 +62,7 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
         indexed = {slot_of(row["asset"], row["partition"]) for row in indexed_versions(hand.reader())}
         near = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
         raise ConfigError(
-            f"no version of {what!r:.120} has an index of subjects; the nearest with one: {near}"
+            f"No version of {what!r:.120} has a subject index. Similar assets that have one: {near}."
         )
     show(report, at.as_json, lambda out: _say_report(out, report))
     if report["unchecked"]:
@@ -70,36 +72,40 @@ def about_subject(at: CommonOptions, subject: str, what: str) -> None:
 def _say_report(out: Console, report: SubjectReport) -> None:
     if not report["searched"] and not report["unchecked"]:
         out.print(
-            "No version of your assets has an index of subjects. An asset gets one if its metadata"
-            " comity/subject names a column."
+            "None of your asset versions has a subject index. To index an asset, set its comity/subject"
+            " metadata to the name of the column that identifies people."
         )
         return
     for decision in report["decisions"]:
         _say_decision(out, decision)
     for left in report["unchecked"]:
-        out.print(f"Not searched: {_version(left)} of {when(left['at'])}: {_PROBLEMS[left['problem']]}.")
+        out.print(f"Skipped {_version(left)} from {when(left['at'])}, because {_PROBLEMS[left['problem']]}.")
     searched = counted(report["searched"], "version")
-    out.print(f"Searched {searched}, and found a decision about this subject in {len(report['decisions'])}.")
+    out.print(
+        f"Searched {searched} and found decisions about this person in {len(report['decisions'])} of them."
+    )
     if report["unchecked"]:
-        out.print("The answer is incomplete. Restore subjects/ and keys/data.secret in the node directory.")
+        out.print("The results are incomplete. Restore subjects/ and keys/data.secret in the node directory.")
 
 
 def _say_decision(out: Console, decision: SubjectDecision) -> None:
     realm = "" if decision["realm"] == "production" else f", in {decision['realm']}"
     out.print(f"{when(decision['at'])}  {_version(decision)}{realm}")
     out.print(f"  purpose   {decision['purpose']}")
-    out.print(f"  asked by  {decision['requester'] or 'not known: the intent was pruned'}")
-    out.print(f"  code      {short(decision['code']) or 'not known: the intent was pruned'}")
+    out.print(f"  requester {decision['requester'] or 'unknown (the intent was pruned)'}")
+    out.print(f"  code      {short(decision['code']) or 'unknown (the intent was pruned)'}")
     for version in decision["inputs"][:INPUTS_SHOWN_MAX]:
-        out.print(f"  from      {_version(version)}")
+        out.print(f"  input     {_version(version)}")
     if (more := len(decision["inputs"]) - INPUTS_SHOWN_MAX) > 0:
-        out.print(f"  from      {more} more, which --json lists")
+        out.print(f"  input     {more} more (use --json to list all)")
     out.print(f"  permit    {short(decision['permit'])}")
-    rows = f"the rows with this subject in the column {named(decision['column'])}"
+    rows = f"the rows where column {named(decision['column'])} identifies this person"
     if decision["state"] == "current":
         out.print(f"  decision  in the current table: {rows}")
     else:
-        out.print(f"  decision  this version {_STATES[decision['state']]}. If your store has kept it: {rows}")
+        out.print(
+            f"  decision  this version {_STATES[decision['state']]}. If your store still has it, see {rows}"
+        )
 
 
 def _version(version: DecisionInput) -> str:
