@@ -30,15 +30,42 @@ if TYPE_CHECKING:
     from comity.node.store.history import History
 
 app = new_app()
-Names = Annotated[bool, flag("--names", "Name people. Without it, a number stands for each person.")]
+Names = Annotated[
+    bool, flag("--names", "Include people's names. By default, each person is identified by a number.")
+]
 After = Annotated[
     Path | None,
     option(
         "REPORT",
-        "The auditor's last report. Write a short report that continues it, by default from its end.",
+        "The previous report you gave the auditor. Writes a shorter report that continues from it. By"
+        " default, the new period starts where that report ended.",
     ),
 ]
 Several = list[str] | None
+
+PersonOption = Annotated[
+    Several,
+    option(
+        "NAME",
+        "Only include activity in which this person requested, delegated, approved, declined, reviewed,"
+        " or viewed something.",
+    ),
+]
+TemplateOption = Annotated[
+    Several,
+    option(
+        "NAME",
+        "Add a section that maps one regulation's requirements to the relevant records, such as gdpr-30"
+        " or hipaa.",
+    ),
+]
+PartnerOption = Annotated[
+    Several,
+    option(
+        "DOMAIN",
+        "Only include activity in which this member made the request, owns the data, or received a copy.",
+    ),
+]
 
 
 @command(
@@ -47,43 +74,47 @@ Several = list[str] | None
     "comity audit --class personal --since 2026-11-01 --until 2026-11-30 --out november",
     "comity audit --template gdpr-30 --since 2026-01-01 --out article-30",
     "comity audit --after november --out december",
-    statuses="Exit status: 0 written; 1 written, and records are missing or changed; 2 an option is wrong.",
+    statuses=(
+        "Exit status: 0 report written; 1 report written, but records are missing or have been modified; 2"
+        " invalid option."
+    ),
 )
 def audit(
     at: CommonOptions,
-    out: Annotated[Path, option("FOLDER", "The new folder of the report.", "--out")],
+    out: Annotated[Path, option("DIR", "New directory to write the report to.", "--out")],
     since: Since = "",
     until: Until = "",
     data_class: Annotated[
-        Several, option("CLASS", "A class of data or columns that were written or read.", "--class")
+        Several,
+        option("CLASS", "Only include activity that wrote or read data or columns in this class.", "--class"),
     ] = None,
-    asset: Annotated[Several, option("PATTERN", "Assets that were written, read or copied.")] = None,
-    purpose: Annotated[Several, option("NAME", "The purpose that a request states.")] = None,
-    person: Annotated[
-        Several, option("NAME", "Somebody who asked, delegated, approved, declined, reviewed or looked.")
+    asset: Annotated[
+        Several, option("PATTERN", "Only include activity that wrote, read, or copied matching assets.")
     ] = None,
-    agent: Annotated[Several, option("NAME", "An agent that asked, such as agent/a1.")] = None,
-    partner: Annotated[
-        Several, option("DOMAIN", "A member that asked, owns the data, or got a copy.")
+    purpose: Annotated[Several, option("NAME", "Only include requests made for this purpose.")] = None,
+    person: PersonOption = None,
+    agent: Annotated[
+        Several, option("NAME", "Only include requests made by this agent, such as agent/a1.")
     ] = None,
+    partner: PartnerOption = None,
     outcome: Annotated[
-        Several, option("WORD", "Such as restrict, refuse, approved, declined or copied.")
-    ] = None,
-    template: Annotated[
         Several,
         option(
-            "NAME",
-            "Add the demands of one law, such as gdpr-30 or hipaa, beside the records that answer them.",
+            "OUTCOME", "Only include this outcome, such as restrict, refuse, approved, declined, or copied."
         ),
     ] = None,
+    template: TemplateOption = None,
     after: After = None,
     names: Names = False,
-    no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
+    no_bundles: Annotated[
+        bool, flag("--no-bundles", "Omit the lineage bundles (proofs), which contain people's names.")
+    ] = False,
 ) -> None:
-    """Write a signed report from the audit log.
+    """Generate a signed report from the audit log.
 
-    A row has to meet every condition. If you repeat a condition, one of its values is enough. The command reads the
-    store. If the node runs, it first has its log cosigned, and asks the other members for their votes.
+    A row is included only if it matches every filter. If you repeat a filter, the row can match any of its
+    values. The command reads directly from the node's record store. If the node is running, it first has its
+    log cosigned by witnesses and fetches the other members' votes.
     """
     from comity.node.audit import sources
     from comity.node.audit.continuity import earlier_report
@@ -130,10 +161,10 @@ def _report(
     from comity.node.audit.store_gaps import Coverage
 
     hand = at.hand()
-    with work("asking the witnesses", as_json=at.as_json):
+    with work("requesting witness signatures", as_json=at.as_json):
         asked = cosigned_until(hand, question.before)
     with sources(hand, names=question.names) as source:
-        with new_folder(out) as folder, work("reading the store", as_json=at.as_json) as shown:
+        with new_folder(out) as folder, work("reading records", as_json=at.as_json) as shown:
             report = Audit(v=FORM, claim="audit", **source.heading(), question=question, coverage=Coverage())
             log = LogWriter(source, report, earlier, shown.told)
             source.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
@@ -155,17 +186,21 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
 
     def say(console: Console) -> None:
         say_verdict(console, report, verdict, headline)
-        console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.")
+        console.print(
+            f"Wrote {out}: {rows_in_words(report.totals)}.", f"To read the report, open {out / PAGE}."
+        )
         say_coverage(console, report, verdict)
         if unproved:
             console.print(
-                f"No bundle proves {counted(unproved, 'row')}. docs/reference/report.md names the reasons."
+                f"No bundle is available as proof for {counted(unproved, 'row')}. See"
+                " docs/reference/report.md for possible reasons."
             )
         if not report.question.names and any(name.startswith("bundles/") for name in report.files):
             console.print(
-                "Page and tables name no people. The bundles hold their names, and the reasons that they wrote."
+                "The HTML page and tables do not identify anyone, but the bundles contain people's names"
+                " and the reasons they entered."
             )
-        console.print(f"Anybody can check it without a node: comity verify {word(out)}")
+        console.print("Anyone can verify the report without a node:", f"  comity verify {word(out)}")
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
     findings = {**coverage_value(verdict.coverage), **verdict.value(), "headline": headline.value()}
@@ -178,10 +213,12 @@ def _require_known_template_and_outcomes(question: Question) -> None:
 
     if question.template and question.template not in templates():
         raise ConfigError(
-            f"--template {question.template!r:.80} is not exactly one of: {', '.join(templates())}"
+            f"Invalid --template {question.template!r:.80}. Specify exactly one of: {', '.join(templates())}."
         )
     if unknown_outcomes := set(question.outcomes) - OUTCOMES.keys():
-        raise ConfigError(f"--outcome {min(unknown_outcomes)!r:.80} is not one of: {', '.join(OUTCOMES)}")
+        raise ConfigError(
+            f"Invalid --outcome {min(unknown_outcomes)!r:.80}. Valid values are: {', '.join(OUTCOMES)}."
+        )
 
 
 def _unknown_names(question: Question, past: PastGovernance, store: History) -> list[str]:
@@ -207,7 +244,8 @@ def _unknown_names(question: Question, past: PastGovernance, store: History) -> 
         ("--partner", question.partners, members),
     )
     return [
-        f"this node knows no {name} {text}; the nearest are: {', '.join(difflib.get_close_matches(text, names, 5, 0))}"
+        f"{name} {text} does not match anything known to this node. Closest matches:"
+        f" {', '.join(difflib.get_close_matches(text, names, 5, 0)) or 'none'}."
         for name, texts, names in known
         for text in texts
         if text not in names

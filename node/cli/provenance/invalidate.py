@@ -22,13 +22,15 @@ def invalidate(
     at: CommonOptions,
     name: VersionArgument,
     check: Annotated[
-        list[str] | None, option("CODE", "The check that failed, as a code. May be repeated.")
+        list[str] | None,
+        option("CODE", "Code of the check that failed, such as row_count_wrong. May be repeated."),
     ] = None,
     partition: VersionPartitionOption = None,
 ) -> None:
-    """Invalidate a version: no step may read it, and its writer's node rolls it back or quarantines it.
+    """Invalidate a version of an asset so that no step can read it.
 
-    This counts if you are its writer, an owner, or an observer that a policy names. `comity verification` lists and
-    withdraws such reports.
+    The node that wrote the version then rolls it back or quarantines it. The invalidation takes effect only
+    if your organization wrote the version, owns it, or is listed as an observer in a policy. To list or
+    withdraw invalidations, use `comity verification`.
     """
     unwrap(publish)(at, name, failed=True, check=check, partition=partition)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
     from comity.protocol.exchange.bundle import Bundle
 
-_FETCHES: Final = "the node gathers the records, and fetches what other members hold"
+_FETCHES: Final = "collecting records from this node and other members"
 
 NEAR_MAX: Final = 200
 """Versions that are shown one by one, nearest to the target first: about a thousand lines."""
@@ -44,7 +44,7 @@ WRONG_MAX: Final = 20
 """Versions further back whose problems are printed."""
 
 
-app = new_app("lineage", "Show the lineage of data, and export the bundle that proves it.")
+app = new_app("lineage", "Show an asset's lineage, or export it as a verifiable bundle.")
 LEFT_OUT_MAX: Final = 20
 """Versions without a statement that are named to people. `--json` lists all."""
 
@@ -58,11 +58,11 @@ class Format(StrEnum):
 
 @command(app, "show", "comity lineage show released", "comity lineage show clinic.example/partner_export")
 def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
-    """Show the versions behind an asset, with their writers and permits.
+    """Show the upstream versions of an asset, with their writers and permits.
 
-    The command shows the nearest 200 versions, and counts the others by asset. If the asset has several partitions and
-    you name none, it lists them. If you choose versions, such as with --asset or --limit, it lists them in a table,
-    the newest first.
+    The command shows the nearest 200 versions and summarizes the rest as a count per asset. If the asset has
+    several partitions and you don't specify one, it lists the partitions instead. If you use a filter such as
+    --asset or --limit, it lists the matching versions in a table, newest first.
     """
     from comity.node.client.selections import Listed, Selection
 
@@ -72,7 +72,13 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
     if "target" not in answer:
         if chosen != Selection():
             warn(
-                ["this lists all partitions: to choose versions, name one with --partition KEY"], strict=False
+                [
+                    (
+                        "Filters were ignored, and all partitions are listed. To filter versions, select a"
+                        " partition with --partition KEY."
+                    )
+                ],
+                strict=False,
             )
         show(answer, at.as_json, lambda out: _say_partitions(out, answer))
     elif chosen == Selection():
@@ -85,7 +91,7 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
 def _say_chosen(out: Console, lineage: Lineage) -> None:
     table(
         out,
-        ("MADE", "ASSET", "PARTITION", "DECIDED", "STATE", "BY", "ACTUATION"),
+        ("CREATED", "ASSET", "PARTITION", "OUTCOME", "STATE", "BY", "RECORD"),
         (
             (
                 minute(row["made_at"]) + (" (adopted)" if row.get("adopted") else ""),
@@ -98,17 +104,18 @@ def _say_chosen(out: Console, lineage: Lineage) -> None:
             )
             for row in lineage["actuations"]
         ),
-        "No such versions.",
+        "No matching versions.",
     )
 
 
 def _say_partitions(out: Console, listing: PartitionList) -> None:
     out.print(
-        f"{listing['asset']} has {len(listing['partitions'])} partitions here: --partition KEY shows one."
+        f"{listing['asset']} has {len(listing['partitions'])} partitions on this node. To show one, use"
+        " --partition KEY."
     )
     table(
         out,
-        ("PARTITION", "GENERATION", "MADE", "ACTUATION"),
+        ("PARTITION", "GENERATION", "CREATED", "RECORD"),
         (
             (named(row["partition"]), row["generation"], minute(row["made_at"]), short(row["actuation"]))
             for row in listing["partitions"]
@@ -127,12 +134,12 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
     near_ids = {row["actuation"] for row in near} | set(lineage["missing"])
     while waiting:
         actuation, depth = waiting.pop()
-        indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps back: " if depth > INDENTS_MAX else "")
+        indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps upstream: " if depth > INDENTS_MAX else "")
         version = by_id.get(actuation)
         if version is None:
-            out.print(f"{indent}{short(actuation)}  not held here")
+            out.print(f"{indent}{short(actuation)}  not stored on this node")
             continue
-        again = " (as above)" if actuation in shown else ""
+        again = " (see above)" if actuation in shown else ""
         slot = slot_of(version["asset"], version["partition"])
         where = f"  in {version['coalition']}" if "coalition" in version else ""
         out.print(f"{indent}{slot}  {short(actuation)}{where}{again}")
@@ -143,7 +150,7 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
         _say_version(out, version, indent)
         inputs = [input_id for input_id in version["inputs"] if input_id in near_ids]
         if distant := len(version["inputs"]) - len(inputs):
-            out.print(f"{indent}  it was also made from {counted(distant, 'version')} further back")
+            out.print(f"{indent}  also derived from {counted(distant, 'version')} further upstream")
         for crossing in version.get("crossings", ()):
             inputs += [input_id for input_id in crossing["actuations"] if input_id in near_ids]
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
@@ -151,10 +158,11 @@ def say_lineage(out: Console, lineage: Lineage) -> None:
         _say_far(out, far, len(near))
     if lineage["missing"]:
         out.print(
-            f"Not held here, nor by a reachable member: {counted(len(lineage['missing']), 'ancestor')}."
+            f"{counted(len(lineage['missing']), 'upstream version')} could not be found on this node or any"
+            " reachable member."
         )
     if lineage["left_out"]:
-        out.print(f"Left out: {counted(lineage['left_out'], 'version')}, further back than these.")
+        out.print(f"Not shown: {counted(lineage['left_out'], 'version')} further upstream.")
 
 
 def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
@@ -171,28 +179,31 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     sizes = [counted(version["rows"], "row")] if "enforcement" in version else sizes
     if kind := PADDED.get(version["media_type"]):
         sizes = [f"{kind} (rows and size are not recorded)"]
-    content = ", ".join([*sizes, f"digest {short(version['digest'])}"]) if sizes else "without content"
+    content = ", ".join([*sizes, f"digest {short(version['digest'])}"]) if sizes else "no content"
     verb = "adopted" if version.get("adopted") else "written"
     out.print(
-        f"{indent}  {verb} {when(version['made_at'])} by {version.get('requester', version['member'])}: "
-        f"{content if version['bound'] else 'without a content hash'}"
+        f"{indent}  {verb} {when(version['made_at'])} by {version.get('requester', version['member'])}:"
+        f" {content if version['bound'] else 'no content hash'}"
     )
     if version.get("adopted") and "foreign" not in version:
-        out.print(f"{indent}  the data existed before, and its origin is not known")
+        out.print(f"{indent}  the data existed before it was governed, so its origin is unknown")
     voters = ", ".join(version.get("voters", [])) or "unknown"
-    out.print(f"{indent}  {version.get('mode', 'permitted')}: permit {short(version['permit'])} by {voters}")
+    out.print(
+        f"{indent}  {version.get('mode', 'permitted')}: permit {short(version['permit'])}, voted on by"
+        f" {voters}"
+    )
     for sentence in filter(None, (version.get("seen"), not_allowed(version))):
         out.print(f"{indent}    {sentence}")
     if withheld := withheld_in_words(version.get("columns_withheld", ()), version.get("columns_unnamed", 0)):
         # Only a record that counts the step's columns says that the table had them.
-        label = "withheld columns" if "columns_unnamed" in version else "the permit withholds the columns"
+        label = "withheld columns" if "columns_unnamed" in version else "columns not allowed by the permit"
         out.print(f"{indent}    {label}: {withheld}")
     if version.get("mode") == "restrict" and not version["columns"]:
-        out.print(f"{indent}    Comity has not seen the columns of this version")
+        out.print(f"{indent}    Comity did not observe the columns of this version")
     if version["media_type"].endswith(OLDER_ROWS):
-        out.print(f"{indent}    it may have rows of earlier runs, which were not made from these inputs")
+        out.print(f"{indent}    may contain rows from earlier runs that were not derived from these inputs")
     for obligation in version.get("obligations", ()):
-        out.print(f"{indent}    under the obligation: {term(obligation)}")
+        out.print(f"{indent}    obligation: {term(obligation)}")
     out.print(
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
@@ -205,12 +216,12 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
         c for c in version.get("crossings", ()) if not c["actuations"] and c["origin"] not in vouched
     ):
         out.print(
-            f"{indent}  from internal data, by the word of {version['member']}: owners {', '.join(crossing['owners'])};"
-            f" classes {', '.join(crossing['data_classes']) or 'none'}"
+            f"{indent}  derived from internal data, according to {version['member']} (unconfirmed): owners"
+            f" {', '.join(crossing['owners'])}; classes {', '.join(crossing['data_classes']) or 'none'}"
         )
     if old := version.get("foreign"):
         out.print(
-            f"{indent}  same content as {short(old['actuation'])} of coalition {short(old['coalition'])}"
+            f"{indent}  same content as {short(old['actuation'])} in coalition {short(old['coalition'])}"
         )
     _say_wrong(out, version, f"{indent}  ")
 
@@ -218,7 +229,7 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
 def _say_wrong(out: Console, version: MadeVersion, indent: str) -> None:
     if version.get("against"):
         out.print(
-            f"{indent}{version_state(version['state'])}: may not be used, {', '.join(version['against'])}"
+            f"{indent}{version_state(version['state'])}: must not be used ({', '.join(version['against'])})"
         )
     for mark in version.get("marks", ()):
         out.print(f"{indent}tainted: {mark['message']}")
@@ -227,7 +238,8 @@ def _say_wrong(out: Console, version: MadeVersion, indent: str) -> None:
 def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
     """Print how many distant versions each asset has, and those with problems."""
     out.print(
-        f"These are the nearest {near} versions. {len(far)} more are further back, and --limit lists them:"
+        f"Showing the nearest {near} versions. To list the {len(far)} further upstream, use --limit. Counts"
+        " by asset:"
     )
     by_asset: dict[str, list[int]] = {}
     for version in far:
@@ -239,7 +251,7 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
         out.print(f"  {version['asset']}  {short(version['actuation'])}")
         _say_wrong(out, version, "    ")
     if len(wrong) > WRONG_MAX:
-        out.print(f"  {len(wrong) - WRONG_MAX} more are invalidated or tainted.")
+        out.print(f"  {len(wrong) - WRONG_MAX} more versions are invalidated or tainted.")
 
 
 @command(
@@ -256,25 +268,33 @@ def export(
         str,
         argument(
             "ASSET",
-            "An asset; or the id of a materialization record, a permit, a refusal or a proof of misbehaviour.",
+            "An asset, or the ID of a materialization record, permit, refusal, or proof of misbehavior.",
         ),
     ],
-    out: Annotated[Path, option("FILE", "The file to write.", "--out")],
+    out: Annotated[Path, option("FILE", "File to write the export to.", "--out")],
     partition: VersionPartitionOption = None,
     force: ForceOption = False,
     form: Annotated[
-        Format, option("FORMAT", "Write a bundle, or its records as dsse, in-toto or prov.", "--format")
+        Format,
+        option(
+            "FORMAT",
+            "Output format: a Comity bundle, or the same records as dsse, in-toto, or prov.",
+            "--format",
+        ),
     ] = Format.BUNDLE,
 ) -> None:
-    """Write a bundle with which anybody can verify an asset.
+    """Export a bundle that anyone can use to verify an asset's lineage offline.
 
-    The bundle has every record that the asset depends on, and nothing else. The node fetches missing records from
-    partners. Send the bundle on its own, and send the roots file through a different channel. If the asset has several
-    partitions, name one. A bundle proves how a version was made. It does not show that the version was invalidated,
-    tainted or put out of date later: `comity why` and audit reports do.
+    The bundle contains every record that the asset depends on, and nothing else. The node fetches any missing
+    records from partners. Send the bundle and the coalition's roots file through separate channels. If the
+    asset has several partitions, specify one.
 
-    Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
-    files that your organization wrote, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
+    A bundle proves how a version was created. It does not show whether the version later became invalidated,
+    tainted, or outdated. To check that, use `comity why` or an audit report.
+
+    The other formats are for third-party tools. `dsse` writes the records as JSON envelopes. `in-toto` writes
+    SLSA provenance for the files that your organization wrote, signed with the node's key. `prov` writes the
+    lineage as W3C PROV in JSON-LD.
     """
     from comity.node.home.private_files import PUBLIC, write_file
     from comity.protocol.exchange.bundle import decode_bundle
@@ -301,12 +321,13 @@ def export(
     def say(console: Console) -> None:
         epoch = len(bundle.epochs) - 1
         console.print(
-            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
+            f"Wrote {out} for {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
         )
         console.print(
             f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}",
-            "Anybody who has that roots file can do the same, without a node.",
-            f"After a change of rules, this bundle needs the earlier roots: comity coalition roots --epoch {epoch}",
+            "Anyone with that roots file can verify the bundle, without a node.",
+            "If the policies change later, verify this bundle with the earlier roots: comity coalition"
+            f" roots --epoch {epoch}",
         )
 
     show(value, at.as_json, say)
@@ -331,8 +352,8 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         lines, left_out = in_toto.statements(bundle, member, key)
         if not lines:
             raise ConfigError(
-                f"no version in this lineage gets a statement. {_why_left_out(left_out[0])}. Export a bundle instead,"
-                " or use --format prov"
+                "No version in this lineage qualifies for an in-toto statement."
+                f" {_why_left_out(left_out[0])}. Export a bundle instead, or use --format prov."
             )
         keys = [dsse.described_key(key.public, member, "node_certificate")]
         written = counted(len(lines), "signed statement")
@@ -340,7 +361,7 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         lines, keys = dsse.envelopes(bundle), dsse.public_keys(bundle)
         written = counted(len(lines), "envelope")
     else:
-        lines, written = [prov.document(bundle)], "a document of PROV, which is not signed"
+        lines, written = [prov.document(bundle)], "an unsigned PROV document"
     data = msgspec.json.Encoder().encode_lines(lines)
     write_file(out, data, mode=PUBLIC, replace=force)
 
@@ -348,30 +369,33 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         console.print(f"Wrote {out}: {written}.")
         if form is Format.IN_TOTO:
             for entry in keys:
-                console.print(f"Public key (Ed25519): {entry['public']}", f"Key id: {entry['id']}")
+                console.print(f"Public key (Ed25519): {entry['public']}", f"Key ID: {entry['id']}")
         for entry in left_out[:LEFT_OUT_MAX]:
             console.print(f"{_why_left_out(entry)}.")
         if len(left_out) > LEFT_OUT_MAX:
-            console.print(f"{len(left_out) - LEFT_OUT_MAX} more are left out, and --json lists them.")
+            console.print(
+                f"{len(left_out) - LEFT_OUT_MAX} more versions were skipped. Use --json to list them."
+            )
 
     value = {"file": str(out), "bytes": len(data), "format": str(form), "keys": keys, "left_out": left_out}
     show(value, as_json, say)
 
 
 def _why_left_out(version: dict[str, str]) -> str:
-    return f"{named(version['name'])} ({short(version['actuation'])}) is left out: {version['why']}"
+    return f"{named(version['name'])} ({short(version['actuation'])}) was skipped: {version['why']}"
 
 
 @command(app, "carry", "comity lineage carry OLD-DIR --home NEW-DIR")
 def carry(
     at: SigningOptions,
-    old: Annotated[Path, argument("OLD-DIR", "This organization's node directory in the old coalition.")],
+    old: Annotated[Path, argument("OLD-DIR", "Your organization's node directory for the old coalition.")],
 ) -> None:
-    """Carry the lineage of an old coalition into its successor.
+    """Link asset versions in a new coalition to their lineage in the old one.
 
-    First bring the data into the new coalition with `comity adopt`. This command then signs a note at each version
-    whose content the old coalition has recorded. `comity lineage show` names the old version. To prove its lineage,
-    export a bundle from the old node directory, and verify it with the old roots.
+    First, bring the data into the new coalition with `comity adopt`. This command then signs an annotation
+    for each version whose content the old coalition recorded, so that `comity lineage show` displays the
+    matching old version. To prove the old version's lineage, export a bundle from the old node directory and
+    verify it with the old roots.
     """
     from comity.node.home.home import Home
     from comity.node.maintenance.foreign_lineage import lineage_notes
@@ -383,7 +407,7 @@ def carry(
         client.submit_record(note.encoded())
     value = {"carried": len(notes), "notes": [note.id.hex() for note in notes]}
 
-    show_lines(value, at.as_json, f"{counted(len(notes), 'version')} named after the old coalition's.")
+    show_lines(value, at.as_json, f"Linked {counted(len(notes), 'version')} to the old coalition's lineage.")
 
 
 def _target_of(bundle: Bundle) -> str:

@@ -19,6 +19,18 @@ if TYPE_CHECKING:
 SAID_MAX: Final = 20
 """Findings that are printed. The page and `--json` have more."""
 
+LEVEL_MEANINGS: Final = {
+    "signed": "Signatures and records were verified, but not every vote could be re-evaluated.",
+    "re-judged": "Signatures and records were verified, and re-evaluating the policy reproduced every vote.",
+}
+"""A plain-language explanation of each verification level."""
+
+_FILTER_LABELS: Final = {
+    "class of the data, of an input or of a column": "data class (of an output, input, or column)",
+    "asset, made or read": "asset (written or read)",
+}
+"""Display labels for the keys of `filter` in `--json`. Keys that are not listed are printed unchanged."""
+
 
 def rows_in_words(totals: dict[str, int]) -> str:
     counts = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
@@ -37,21 +49,26 @@ def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline
     period = (
         f"From {when(question.since) if question.since else 'the beginning'} to {when(question.before - 1)}."
     )
+    filters = [
+        f"Filtered by {_FILTER_LABELS.get(name, name)}: {values}" for name, values in question.conditions()
+    ]
     sections = {
         **{answer.in_words(): answer.reasons for answer in headline.answers},
         "Findings:": [attributed(finding, audit) for finding in verdict.coverage.missing],
-        "Period:": [period, *(f"Only with the {name}: {values}" for name, values in question.conditions())],
+        "Period:": [period, *filters],
         "Not covered:": list(not_covered(audit, verdict)),
-        "Changes of control:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
+        "Governance changes:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
         or [verdict.no_events()],
         "Log and witnesses:": list(proofs(audit, verdict)),
-        "Notes on witnesses, partly the operator's word:": notes_on_witnesses(verdict),
+        "Notes on witnesses (partly based on the operator's unconfirmed claims):": notes_on_witnesses(
+            verdict
+        ),
     }
     for heading, lines in sections.items():
         if lines:
             out.print(heading, *(f"  {line}" for line in lines[:SAID_MAX]))
         if len(lines) > SAID_MAX:
-            out.print(f"  --json and the page have {len(lines) - SAID_MAX} more.")
+            out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
 
 
 def say_coverage(out: Console, audit: Audit, verdict: Verdict | None) -> None:
@@ -70,4 +87,6 @@ def say_members_changed(out: Console, report: Report) -> None:
     for change in report.members_changed:
         changes = {"joined": change.joined, "left": change.left, "changed keys": change.new_keys}
         summary = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
-        out.print(f"Since the roots, epoch {change.epoch} ({when(change.drafted)}): {summary}")
+        out.print(
+            f"Changes after the pinned roots, in epoch {change.epoch} ({when(change.drafted)}): {summary}"
+        )

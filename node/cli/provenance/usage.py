@@ -28,29 +28,32 @@ app = new_app()
     "usage",
     "comity usage --since 2026-11-01 --until 2026-11-30 --out november",
     "comity usage --compare november",
-    statuses="Exit status: 0 done; 1 a line is disputed, or the statement is not genuine; 2 an option is wrong.",
+    statuses=(
+        "Exit status: 0 success; 1 a line is disputed, or the statement is not authentic; 2 invalid option."
+    ),
 )
 def usage(
     at: CommonOptions,
     since: Since = "",
     until: Until = "",
     out: Annotated[
-        Path | None, option("FOLDER", "Also write a signed statement into this new folder.", "--out")
+        Path | None, option("DIR", "Also write a signed usage statement to this new directory.", "--out")
     ] = None,
     compare: Annotated[
-        Path | None, option("FOLDER", "A statement to compare with this node's records.")
+        Path | None,
+        option("DIR", "Directory containing a usage statement to compare with this node's records."),
     ] = None,
     names: Names = False,
 ) -> None:
-    """Count governed materializations, or check a partner's count.
+    """Count governed materializations, or check a partner's usage statement.
 
-    The count is by member, credential and asset. A node holds all versions of its own organization, and those of
-    partners that it has needed. With --out the command signs the count, and writes usage.csv, usage.jsonl with the ids
-    of all versions, and a statement.
+    Counts are grouped by member, credential, and asset. A node has records of all of its own organization's
+    versions, but only the partner versions that it has needed. With --out, the command signs the counts and
+    writes usage.csv, usage.jsonl (which lists the ID of every version), and a signed statement.
 
-    The payer checks that folder with --compare. A line is disputed if the payer's records contradict it. If the payer
-    holds only the request of a version, it can confirm that the work was requested and not refused. It cannot confirm
-    that the work was done, or its rows and bytes.
+    The paying organization checks that directory with --compare. A line is marked as disputed if the payer's
+    records contradict it. If the payer has only the request for a version, it can confirm that the work was
+    requested and not refused. It cannot confirm that the work was done, or verify the row and byte counts.
     """
     from comity.node.audit.folder import new_folder
     from comity.node.audit.sources import sources
@@ -59,11 +62,12 @@ def usage(
     if compare is not None:
         if since or until or out is not None:
             raise ConfigError(
-                "a statement names its own period: give --compare without --since, --until and --out"
+                "--compare cannot be used with --since, --until, or --out. The period is taken from the"
+                " statement."
             )
         _compare(at, compare)
         return
-    with sources(at.hand(), names=names) as source, work("reading the store", as_json=at.as_json):
+    with sources(at.hand(), names=names) as source, work("reading records", as_json=at.as_json):
         begin, end = period_of(since, until, source.past.now)
         lines = lines_of(source.store, source.past, begin, end)
         if out is not None:
@@ -83,10 +87,13 @@ def usage(
             )
             for line in lines
         )
-        heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
+        heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MATERIALIZATIONS", "ROWS", "BYTES")
         table(console, heads, cells, "Nothing was written in this period.")
         if out is not None:
-            console.print(f"Signed {out}. The payer compares it: comity usage --compare {word(out)}")
+            console.print(
+                f"Wrote a signed statement to {out}. The payer can check it with:",
+                f"  comity usage --compare {word(out)}",
+            )
 
     value = {"since": begin, "before": end, "lines": [line.figures() for line in lines]}
     show(value | {"folder": str(out or "")}, at.as_json, say)
@@ -104,7 +111,9 @@ def _compare(at: CommonOptions, folder: Path) -> None:
         first = source.store.coalition
         statement, _ = verified_statement(folder, Roots(first, 0, first, "", 0))
         if statement.claim != "usage":
-            raise ConfigError(f"{folder} is a report of `comity audit`: check it with `comity verify`")
+            raise ConfigError(
+                f"{folder} is an audit report, not a usage statement. Check it with `comity verify` instead."
+            )
         lines = read_lines(folder, statement)
         claim = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
         disputed, requested = disputes(source.store, source.past, claim, lines)
@@ -112,18 +121,19 @@ def _compare(at: CommonOptions, folder: Path) -> None:
 
     def say(out: Console) -> None:
         out.print(
-            f"{claim.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
+            f"{claim.member} reports {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
         )
         if requested:
             out.print(
-                f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
+                f"For {requested} of those materializations, this node has only the request, so it cannot"
+                " compare row or byte counts."
             )
         for dispute in disputed:
             out.print(f"Disputed: {dispute.asset}, under credential {short(dispute.credential)}")
             for record, why in list(dispute.records.items())[:SAID_MAX]:
                 out.print(f"  {record}: {why}")
             if len(dispute.records) > SAID_MAX:
-                out.print(f"  --json names {len(dispute.records) - SAID_MAX} more.")
+                out.print(f"  ... and {len(dispute.records) - SAID_MAX} more. Use --json to list them.")
         out.print(f"Disputed lines: {len(disputed)}.")
 
     value = {"member": claim.member, "materializations": total, "only_requested": requested}

@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 EVERY: Final = {"*": "every member"}
 _FOR: Final = {
     "permit": "under a permit",
-    "write": "to write them",
-    "check": "for a check",
-    "look": "for a look",
+    "write": "to write the data",
+    "check": "to run a check",
+    "look": "to view the data",
 }
-_READS: Final = "the node reads its records"
+_READS: Final = "reading records"
 
 app = new_app()
 
@@ -42,26 +42,31 @@ def uses(
     name: Annotated[
         str,
         argument(
-            "ASSET", "An asset, perhaps with its partition, as in orders@2026-12-01; or a version's id."
+            "ASSET", "An asset, optionally with a partition (such as orders@2026-12-01), or a version ID."
         ),
     ],
-    since: Annotated[str, option("TIME", "Only uses from this time on, in UTC: 2026-01-31.")] = "",
-    before: Annotated[str, option("TIME", "Only uses before this time, in UTC.")] = "",
+    since: Annotated[
+        str, option("TIME", "Only include uses at or after this UTC time, such as 2026-01-31.")
+    ] = "",
+    before: Annotated[str, option("TIME", "Only include uses before this UTC time.")] = "",
     made: Annotated[
         bool,
         flag(
             "--made",
-            "List the assets that were made from it instead, also indirectly, and those that are out of date.",
+            "Instead of uses, list the assets derived directly or indirectly from this asset, and show"
+            " which are out of date.",
         ),
     ] = False,
 ) -> None:
-    """Show the uses of an asset, the copies and tables that partners got, the looks of officers, and who got keys.
+    """Show who has used, received, or viewed an asset, and who was given its keys.
 
-    Each line is one person, agent or automation that wrote one asset for one purpose. A step counts if it could read
-    the data: an own step that has started, or a partner's step that was permitted.
+    Each line represents one person, agent, or automation that wrote one downstream asset for one purpose. A
+    step is included if it had access to the data: one of your own steps once it has started, or a partner's
+    step once it was permitted. The output also lists the copies and tables that partners received, the
+    approvers who viewed the rows, and the recipients of decryption keys.
 
-    The answer comes from the records of the local node, and ends with what they cannot tell. Steps in audit mode and
-    ungoverned steps leave no record. Neither does anybody who reads the data without Comity.
+    The results come from the local node's records, and end with a list of what those records cannot show.
+    Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
     """
     begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
     hand = at.hand()
@@ -79,33 +84,40 @@ def uses(
 def _say_uses(out: Console, uses: AssetUses, own: str) -> None:
     slot = slot_of(uses["asset"], uses["partition"])
     rows = (_use_cells(use, own) for use in uses["uses"])
-    table(out, ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"), rows, f"No use of {slot} is known here.")
+    table(
+        out,
+        ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED"),
+        rows,
+        f"This node has no recorded uses of {slot}.",
+    )
     if uses["uses_more"]:
-        out.print(f"{uses['uses_more']} more are left out: choose a shorter time with --since and --before.")
+        out.print(
+            f"{uses['uses_more']} more uses are not shown. Narrow the time range with --since and --before."
+        )
     if any(use["without_result"] for use in uses["uses"]):
         out.print(
-            "Without a result: an own step has written nothing, or a partner's result has not reached this node."
+            '"Without a result" means that one of your steps wrote nothing, or that this node has not'
+            " received a partner's result."
         )
     _say_copies(out, uses, own)
     for delivery in uses.get("onward", ()):
         out.print(
-            f"{delivery['member']} passed derived data on to {EVERY.get(delivery['to'], delivery['to'])}:"
-            f" {counted(delivery['versions'], 'version')} of {slot_of(delivery['asset'], '')}, the last at"
-            f" {when(delivery['last'])}."
+            f"{delivery['member']} forwarded derived data to {EVERY.get(delivery['to'], delivery['to'])}:"
+            f" {counted(delivery['versions'], 'version')} of {slot_of(delivery['asset'], '')}, most recently"
+            f" at {when(delivery['last'])}."
         )
     for look in uses.get("looks", ()):
         who, seen = _person(look["who"], own), slot_of(uses["asset"], look["partition"])
-        out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
+        out.print(f"{who} viewed the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
     if uses.get("looks_more"):
-        out.print(f"{uses['looks_more']} older looks are left out.")
+        out.print(f"{uses['looks_more']} older views are not shown.")
     for recipient in uses.get("keys", ()):
         who = _person(recipient["who"], own) + (
             f" (worker {recipient['worker']})" if recipient["worker"] else ""
         )
         out.print(
-            f"{who} was given the keys of {counted(recipient['versions'], 'version')}"
-            f" {_FOR[recipient['role']]}, the last at"
-            f" {when(recipient['last'])}."
+            f"{who} was given the keys for {counted(recipient['versions'], 'version')}"
+            f" {_FOR[recipient['role']]}, most recently at {when(recipient['last'])}."
         )
     _say_unknown(out, uses["unknown"])
 
@@ -115,7 +127,7 @@ def _person(subject: str, own: str) -> str:
 
 
 def _use_cells(use: AssetUse, own: str) -> tuple[str, ...]:
-    who = _person(use["who"], own) or f"somebody of {use['member']}"
+    who = _person(use["who"], own) or f"someone at {use['member']}"
     kind, without = f" ({use['kind']})" if use["kind"] else "", use["without_result"]
     steps = f"{use['steps']}, {without} without a result" if without else str(use["steps"])
     return who + kind, use["purpose"] or "-", own_name(use["asset"], own), steps, minute(use["last"])
@@ -130,20 +142,20 @@ def _say_copies(out: Console, uses: AssetUses, own: str) -> None:
         last, versions = got[0], counted(len(got), "version")
         slot = slot_of(uses["asset"], last["partition"])
         by = ", ".join(_person(name, own) for name in last.get("approved_by", ()))
-        how = "was given the tables" if fetched else "got copies"
+        how = "was sent the tables" if fetched else "received copies"
         out.print(
-            f"{EVERY.get(member, member)} {how} of {versions}, the last at {when(last['at'])}: {slot}, generation"
-            f" {last['generation']}{f', approved by {by}' if by else ''}."
+            f"{EVERY.get(member, member)} {how} of {versions}, most recently at {when(last['at'])}: {slot},"
+            f" generation {last['generation']}{f', approved by {by}' if by else ''}."
         )
     if uses["copies_more"]:
-        out.print(f"{uses['copies_more']} older copies are left out.")
+        out.print(f"{uses['copies_more']} older copies are not shown.")
 
 
 def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
 
     table(
         out,
-        ("ASSET", "FROM", "VERSIONS", "LAST", "COPIES FOR"),
+        ("ASSET", "INPUTS", "VERSIONS", "LAST WRITTEN", "COPIED TO"),
         (
             (
                 own_name(row["asset"], own),
@@ -154,13 +166,14 @@ def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
             )
             for row in descendants["made"]
         ),
-        f"Nothing that was made from {slot_of(descendants['asset'], descendants['partition'])} is known here.",
+        "This node has no record of assets derived from"
+        f" {slot_of(descendants['asset'], descendants['partition'])}.",
     )
     if old := descendants.get("out_of_date"):
         out.print("")
         table(
             out,
-            ("OUT OF DATE", "VERSIONS", "WHO HAD THEM", "COPIES DELETED", "OWN FILES DELETED"),
+            ("OUT OF DATE", "VERSIONS", "HELD BY", "COPIES DELETED", "WRITER'S FILES DELETED"),
             (
                 (
                     own_name(row["asset"], own),
@@ -170,7 +183,7 @@ def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
                     if row["copied"]
                     else ("-" if row["member"] == own else "none known"),
                     f"{row['deleted']} of {row['versions']}"
-                    + (f", says {row['member']}" if row["deleted"] else ""),
+                    + (f", according to {row['member']}" if row["deleted"] else ""),
                 )
                 for row in old
             ),
@@ -181,4 +194,4 @@ def _say_descendants(out: Console, descendants: AssetsMade, own: str) -> None:
 
 def _say_unknown(out: Console, sentences: list[str]) -> None:
     if sentences:
-        out.print("Not known here:", *(f"  {sentence}" for sentence in sentences))
+        out.print("Not covered by this node's records:", *(f"  {sentence}" for sentence in sentences))

@@ -32,10 +32,19 @@ if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
     from comity.node.client.version_answers import VersionReport
 
-app = new_app("verification", "Confirm or invalidate a version of an asset, and list such reports.")
+app = new_app("verification", "Confirm or invalidate asset versions, and list or withdraw these reports.")
 
 TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
 """The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
+
+CheckOption = Annotated[
+    list[str] | None,
+    option(
+        "CODE",
+        "Code identifying the check you ran, using lowercase letters, digits, and underscores. May be"
+        " repeated.",
+    ),
+]
 
 
 @command(
@@ -47,38 +56,33 @@ TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.tabl
 def publish(
     at: CommonOptions,
     name: VersionArgument,
-    failed: Annotated[bool, flag("--failed", "Report that the version is wrong.")] = False,
-    passed: Annotated[bool, flag("--passed", "Report that the version is right.")] = False,
-    check: Annotated[
-        list[str] | None,
-        option(
-            "CODE",
-            "The check that was made, as a code: lower-case letters, digits and underscores. May be "
-            "repeated.",
-        ),
-    ] = None,
+    failed: Annotated[bool, flag("--failed", "Report that the version failed verification.")] = False,
+    passed: Annotated[bool, flag("--passed", "Report that the version passed verification.")] = False,
+    check: CheckOption = None,
     file: Annotated[
         Path | None,
-        option("FILE", "The file of the version. Its digest and size are compared with the record."),
+        option("FILE", "The version's data file. Its digest and size are compared with the signed record."),
     ] = None,
     partition: VersionPartitionOption = None,
 ) -> None:
-    """Confirm or invalidate a version in the organization's name.
+    """Confirm or invalidate a version on behalf of your organization.
 
-    The node signs the report, and every member learns of it. With --file the bytes are compared with the record. If
-    they are equal, that is reported. If they differ, the status is 1. A difference is reported only with --failed,
-    because the file may belong to another version.
+    The node signs the report and sends it to every member. With --file, the file's contents are compared with
+    the version's record. If they match, the match is reported. If they differ, the command exits with status
+    1. A mismatch is reported only if you also pass --failed, because the file might belong to a different
+    version.
 
-    A failed verification counts if it comes from the writer, an owner, or an observer that a policy names. Then
-    nobody may use the version any more, its writer's node rolls it back or quarantines it, and the versions that
-    were made from it are tainted. A failed verification by another member is kept, and has no effect.
+    A failed verification takes effect if it comes from the version's writer, one of its owners, or an
+    observer listed in a policy. The version can then no longer be used, the writer's node rolls it back or
+    quarantines it, and all versions derived from it are tainted. A failed verification from any other member
+    is stored but has no effect.
     """
     from comity.node.client import TermForm, VerificationForm
 
     if failed and passed:
-        raise ConfigError("--failed and --passed exclude each other: give one of them, not both")
+        raise ConfigError("--failed and --passed cannot be used together.")
     if not (failed or passed or file):
-        raise ConfigError("give --failed or --passed, or the file of the version with --file")
+        raise ConfigError("Specify --failed or --passed, or pass the version's data file with --file.")
     hand = at.hand()
     checks = [TermForm(code) for code in check or ()]
     if file is not None:
@@ -91,7 +95,8 @@ def publish(
                 {"actuation": name, "outcome": "differs", "published": False, "checks": checked},
                 at.as_json,
                 f"{differences[0].message}. Nothing was published.",
-                "If this is the file of that version and it was changed, report that with --failed.",
+                "If this is the right file for that version and it has been modified, report the change"
+                " with --failed.",
             )
             raise typer.Exit(NEGATIVE)
     form = VerificationForm(name, "failed" if failed else "passed", partition, checks)
@@ -104,9 +109,11 @@ def publish(
             out.print(f"  {check_name.code}" + (f": {check_name.message}" if check_name.message else ""))
         if report.outcome == "failed":
             out.print(
-                "  it counts: nobody may use the version, and its writer's node rolls it back or quarantines it"
+                "  The version is invalidated. No one may use it, and the writer's node will roll it"
+                " back or quarantine it."
                 if report.counts
-                else "  it does not count: only the writer, an owner or an observer of the policy may invalidate it"
+                else "  This report has no effect. Only the writer, an owner, or an observer listed in the"
+                " policy can invalidate the version."
             )
 
     show(asdict(report), at.as_json, say)
@@ -128,23 +135,23 @@ def _file_diff(
     lineage = reader.lineage(name, partition)
     if "partitions" in lineage:
         raise ConfigError(
-            f"{lineage['asset']} has {len(lineage['partitions'])} partitions: name one with --partition"
+            f"{lineage['asset']} has {len(lineage['partitions'])} partitions. Specify one with --partition."
         )
     version = next(row for row in lineage["actuations"] if row["actuation"] == lineage["target"])
     if version["bound"] and version["media_type"].partition(";")[0] in TABLES:
         raise ConfigError(
-            f"{version['asset']} is a table in a database: its record has a digest of the table, which cannot"
-            " be compared with a file"
+            f"{version['asset']} is a database table. Its record contains a table digest, which cannot be"
+            " compared with a file."
         )
     if not version["bound"]:
-        raise ConfigError(f"{version['asset']} has no content hash, so no file can be compared")
+        raise ConfigError(f"{version['asset']} has no content hash, so it cannot be compared with a file.")
     if version.get("salted"):
         digest = salted(digest, _salt_beside(file, version["asset"]))
     if (version["digest"], version["size"]) == (digest, size):
         return lineage["target"], []
     message = (
-        f"{file} has {size} bytes with digest {digest[:16]}; generation {version['generation']} of"
-        f" {version['asset']} has {version['size']} with {version['digest'][:16]}"
+        f"{file} is {size} bytes with digest {digest[:16]}, but generation {version['generation']} of"
+        f" {version['asset']} is {version['size']} bytes with digest {version['digest'][:16]}"
     )
     return lineage["target"], [TermForm("content_changed", {"asset": version["asset"]}, message=message)]
 
@@ -158,13 +165,14 @@ def _salt_beside(file: Path, asset: str) -> bytes:
         if salt := salt_in(opened.read(SIDECAR_BYTES_MAX)):
             return salt
     raise ConfigError(
-        f"{asset} has a salted digest, and no salt is in {sidecar}: name a file in clear that has its sidecar"
+        f"{asset} has a salted digest, but no salt was found in {sidecar}. Specify an unencrypted file that"
+        " has its sidecar file next to it."
     )
 
 
 @command(app, "list", "comity verification list released", "comity verification list released --json")
 def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
-    """List the reports on a version, and whether each of them counts."""
+    """List the verification reports for a version, and whether each one has taken effect."""
     version = at.hand().reader().said_of_version(name, partition)
 
     def say(out: Console) -> None:
@@ -172,7 +180,7 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
         out.print(f"{slot}, generation {version['generation']}, {short(version['actuation'])}: {state}")
         table(
             out,
-            ("WHAT", "OUTCOME", "MEMBER", "AT", "COUNTS", "KIND", "RECORD"),
+            ("SUBJECT", "OUTCOME", "MEMBER", "TIME", "IN EFFECT", "KIND", "RECORD"),
             (
                 (
                     _report_subject(report),
@@ -185,7 +193,7 @@ def list_reports(at: CommonOptions, name: VersionArgument, partition: VersionPar
                 )
                 for report in version["said"]
             ),
-            "There are no reports.",
+            "No reports.",
         )
 
     show(version, at.as_json, say)
@@ -203,16 +211,21 @@ def _report_subject(report: VersionReport) -> str:
 @command(app, "withdraw", "comity verification withdraw RECORD")
 def withdraw(
     at: CommonOptions,
-    record: Annotated[str, argument("RECORD", "The report: its id, or at least the first 6 digits.")],
+    record: Annotated[str, argument("RECORD", "ID of the report, or a prefix of at least 6 characters.")],
 ) -> None:
-    """Withdraw a report of this node about a version.
+    """Withdraw a report that this node published about a version.
 
-    A rollback or a quarantine that the report has caused stays, and the versions that were made from the version stay
-    tainted. If the writer's node has not acted yet, all effects of the report end.
+    If the report has already caused a rollback or quarantine, that is not undone, and versions derived from
+    the reported version remain tainted. If the writer's node has not acted on the report yet, withdrawing it
+    cancels all of its effects.
     """
     from comity.node.client import WithdrawalForm
 
     hand = at.hand()
     whole = hand.id_of(record, "verification", "observation")
     answer = hand.operator().withdraw_verification(WithdrawalForm(whole))
-    show_lines(asdict(answer), at.as_json, f"Withdrawn by {answer.revocation}; every member learns of it.")
+    show_lines(
+        asdict(answer),
+        at.as_json,
+        f"Withdrew the report (revocation {answer.revocation}). All members will be notified.",
+    )

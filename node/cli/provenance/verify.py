@@ -5,21 +5,22 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
-from comity.node.cli.provenance.report_words import say_members_changed
+from comity.node.cli.provenance.report_words import LEVEL_MEANINGS, say_members_changed
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short
 from comity.node.client.problems import Refused
+from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_rows, vouched_sentence
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
@@ -29,6 +30,32 @@ if TYPE_CHECKING:
     from comity.attestation.bundles.roots import Roots
 
 app = new_app()
+
+RootsOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "The roots file that identifies the coalition. Obtain it through a different channel than the"
+        " bundle.",
+    ),
+]
+FingerprintOption = Annotated[
+    str | None,
+    option(
+        "HEX",
+        "Fingerprint of the coalition's roots, to use instead of a roots file. Pass all 64 hex digits,"
+        " or at least the first 32.",
+    ),
+]
+RequireOption = Annotated[
+    list[str] | None,
+    option(
+        "PARTS",
+        "Comma-separated list of the summary checks that the report must pass: `enforced` (the rules were"
+        " enforced), `whole` (the history is complete), or `witnessed` (others confirm the history). The command"
+        " exits with status 1 if any of them fails.",
+    ),
+]
 
 
 @command(
@@ -41,52 +68,50 @@ app = new_app()
 )
 def verify(
     bundle: Annotated[
-        Path, argument("BUNDLE", "A bundle, a proof of `comity pool`, or a report's folder or zip file.")
-    ],
-    roots: Annotated[
-        Path | None,
-        option("FILE", "The roots file of the coalition. Get it through another channel than the bundle."),
-    ] = None,
-    fingerprint: Annotated[
-        str | None,
-        option(
-            "HEX",
-            "The fingerprint of the roots, which then need no file: all 64 digits, or at least the first 32.",
+        Path,
+        argument(
+            "BUNDLE", "A lineage bundle, a proof from `comity pool`, or a report (directory or zip file)."
         ),
-    ] = None,
+    ],
+    roots: RootsOption = None,
+    fingerprint: FingerprintOption = None,
     after: Annotated[
-        Path | None, option("REPORT", "An earlier report of the same node. The history has to continue it.")
+        Path | None,
+        option(
+            "REPORT",
+            "An earlier report from the same node. Verifies that this report's history continues from it.",
+        ),
     ] = None,
     witness: Annotated[
         list[str] | None,
         option(
-            "KEY", "The verifier key of a witness that you trust. It has to have cosigned the report's log."
+            "KEY",
+            "Verifier key of a witness that you trust. The report's log must be cosigned by this witness.",
         ),
     ] = None,
-    require: Annotated[
-        list[str] | None,
-        option(
-            "PARTS",
-            "Parts of a report's headline that have to say yes: enforced,whole,witnessed. Else status 1.",
-        ),
-    ] = None,
+    require: RequireOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Verify a bundle or a report, without a node or a network.
+    """Verify a bundle or report offline, without a node.
 
-    [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
-    addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
-    error names the record and the reason. A report's page and tables are derived again from its records.
+    The command prints one of two verification levels. [bold]signed[/bold] means that all signatures, record
+    chains, and certificates are valid, and that the records follow the protocol's rules.
+    [bold]re-judged[/bold] means that, in addition, the policy was re-evaluated for every vote and each result
+    matched the signed vote byte for byte. For a report, the HTML page and tables are also regenerated from
+    the records and compared.
 
-    The bundle may end before the configuration version (epoch) that the roots pin. Then you need earlier roots, which
-    every member has: `comity coalition roots --epoch N`.
+    If verification fails, the command prints the affected record and the reason, and exits with status 1.
+
+    If the bundle is older than the configuration version (epoch) pinned in the roots file, you need earlier
+    roots. Any member can provide them with `comity coalition roots --epoch N`.
     """
     from comity.node.audit.zipped import unpacked
 
     with unpacked(bundle) as place:
         if not place.is_dir() and (after or witness or require):
             raise ConfigError(
-                f"{bundle} is not the folder of a report, which --after, --witness and --require need"
+                f"--after, --witness, and --require apply only to reports, and {bundle} is not a report"
+                " directory."
             )
         path = roots or place / "roots.toml"
         if roots is not None or path.exists():
@@ -134,8 +159,8 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
 
     if digits is None:
         raise typer.BadParameter(
-            f"say which coalition {file} should come from, with --roots FILE, or for a single file --fingerprint HEX."
-            " A member gets them from `comity coalition roots`"
+            f"Specify which coalition {file} should come from, using --roots FILE or (for a single file)"
+            " --fingerprint HEX. Any member can provide both by running `comity coalition roots`."
         )
     data, _ = read_file(file, BUNDLE_BYTES_MAX)
     bundle = read_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
@@ -147,11 +172,11 @@ def _roots_in(file: Path, digits: str | None) -> Roots:
                 require_fingerprint(digits, roots)
                 return roots
     except DecodeError as exc:
-        raise DecodeError(f"{file}: {_why_no_bundle(bundle, str(exc))}") from exc
+        raise DecodeError(f"{file}: {_why_no_bundle(bundle, exc)}") from exc
     raise VerificationError(
         "roots_other",
-        f"{file} is from another coalition than this fingerprint, or older than it."
-        " A member gets earlier fingerprints from `comity coalition roots --epoch N`",
+        f"{file} either comes from a different coalition or is older than this fingerprint. Any member can"
+        " provide earlier fingerprints by running `comity coalition roots --epoch N`.",
     )
 
 
@@ -175,7 +200,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
         with work("reading the bundle", as_json=as_json) as shown:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
-        raise DecodeError(f"{bundle}: {_why_no_bundle(data, str(exc))}") from exc
+        raise DecodeError(f"{bundle}: {_why_no_bundle(data, exc)}") from exc
     contents = Contents(decode_bundle(data).records)
     targets = tuple(target | contents.in_words(bytes.fromhex(target["id"])) for target in report.targets)
     report = replace(report, targets=targets)
@@ -202,87 +227,97 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
 
 
 _EARLIER_ROOTS = (
-    "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
-    "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
+    "Ask a member for the roots of an epoch that the bundle includes (`comity coalition roots --epoch N`),"
+    " or for a new export of the bundle. Obtain the roots through the same channel as your current roots,"
+    " never together with the bundle."
 )
 _WRITER_CLAIMS = {
     "seen": "According to the writer: {} A bundle cannot show that the table is unchanged.",
-    "sha256": "According to the writer, its file has the SHA-256 {}.",
-    "columns": "According to the writer, its columns are: {}.",
+    "sha256": "According to the writer, the file's SHA-256 digest is {}.",
+    "columns": "According to the writer, the columns are: {}.",
     "withheld": "According to the writer, Comity withheld {}.",
 }
 """The fields of a target that come from its materialization record, which no other member signs."""
 _WRITER_NOTE = (
-    "The coalition signed each version's permit. What a version contains, and that it was committed, is its writer's"
-    " own signed statement: the voters did not inspect the data."
+    "The coalition signed each version's permit. Only the writer signed the record of what the version"
+    " contains and that it was committed. The voters did not inspect the data."
 )
 _OF_TARGET = {
     **_WRITER_CLAIMS,
-    "restrictions": "The permits for it and its inputs asked to: {}.",
+    "restrictions": "Restrictions required by the permits for this version and its inputs: {}.",
     "authors": "Its code was written by {}.",
     "reviewers": "Its code was reviewed by {}.",
-    "forge_reviews": "The CI {} says that a forge recorded a review of its code.",
+    "forge_reviews": "According to CI ({}), the code host recorded a review of its code.",
 }
-_RECORD_OF_BUNDLE = re.compile(r"(?:record|epoch) \d+(?=: )")
 
 
-def _why_no_bundle(data: bytes, problem: str) -> str:
-    """Return why bytes are not a bundle, without the words of the library that reads them."""
+def _why_no_bundle(data: bytes, error: DecodeError) -> str:
+    """Explain why the data is not a bundle, without exposing the decoding library's error message."""
     if not data:
-        return "not a bundle: the file is empty"
-    record = _RECORD_OF_BUNDLE.match(problem)
-    if record is not None:
-        return f"a damaged bundle, or one of another version: its {record.group()} cannot be read"
-    if problem.startswith("not a "):
-        return "not a bundle: the file has the right format, but other parts"
-    if not problem.startswith("malformed MessagePack"):
-        return f"a damaged bundle, or one of another version: {problem.partition(': ')[0]}"
+        return "This is not a bundle. The file is empty."
+    damaged, cause = "The bundle is corrupted or comes from a different version of Comity", error.__cause__
+    if cause is None:
+        return f"{damaged}: {error}"
+    if isinstance(cause, DecodeError):
+        # The outer error only adds the position of the unreadable record.
+        return f"{damaged}: {str(error).removesuffix(f': {cause}')} cannot be read."
+    if isinstance(cause, msgspec.ValidationError):
+        return "This is not a bundle. The file is valid MessagePack, but has a different structure."
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        return "not a bundle, or one that was cut short or damaged"
-    return "not a bundle: this is a text file" if text.isprintable() or "\n" in text else "not a bundle"
+        return "This is not a bundle, or it is truncated or corrupted."
+    return (
+        "This is a text file, not a bundle."
+        if text.isprintable() or "\n" in text
+        else "This is not a bundle."
+    )
 
 
 def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -> None:
     out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
-    out.print("  Compare it with the fingerprint that the coalition itself gives you.")
+    out.print("  Compare this fingerprint with one that you obtained directly from the coalition.")
     out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
+    out.print(f"  {LEVEL_MEANINGS[report.level]}")
     if not report.cosigned:
-        out.print("Not cosigned: the bundle does not show that its authors signed no other records.")
+        out.print("Not cosigned: the bundle cannot prove that its authors did not also sign other records.")
     out.print(
-        f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number}"
-        f", {counted(report.votes_rejudged, 'vote')} judged again"
+        f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number},"
+        f" {counted(report.votes_rejudged, 'vote')} re-evaluated"
     )
     say_members_changed(out, report)
     for kind, count in report.kinds.items():
         out.print(f"  {count} {kind}")
     for target in report.targets:
-        what = " ".join(target.get(name, "") for name in ("outcome", "kind", "asset", "partition"))
-        what = what.replace("promoted actuation", "committed version", 1)
+        outcome, kind = target.get("outcome", ""), target["kind"]
+        if kind == "actuation":
+            outcome, kind = version_state(outcome), "version"
+        what = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
         if "tier" in target:
             is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
-            signed = ", and the attested context has signed it" if is_signed else ""
+            signed = ", and signed by the attested execution context" if is_signed else ""
             out.print(f"  It was written at trust tier {target['tier']}{signed}.")
         for name in filter(target.get, _OF_TARGET):
             out.print(f"  {_OF_TARGET[name].format(target[name])}")
         if target.get("accused"):
-            out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
+            out.print(f"  This proves that {target['accused']} signed conflicting records: {target['rule']}.")
         elif "rule" in target:
-            out.print("  It proves nothing against anybody.")
+            out.print("  This does not prove misbehavior by any member.")
     if any(target["kind"] == "actuation" for target in report.targets):
         out.print(_WRITER_NOTE)
     for row in vouched_rows(report.vouched):
-        out.print(f"Recognised: {vouched_sentence(row)}.")
+        out.print(f"Voucher from a recognized coalition: {vouched_sentence(row)}.")
     for asset in report.crossed_into:
         out.print(
-            f"{asset} is also made from data outside of this coalition. Only its writer vouches for those."
+            f"{asset} is also derived from data outside this coalition. Only the asset's writer vouches for"
+            " that data."
         )
     for note in report.notes:
         out.print(f"Note: {note}.")
         out.print(
-            "  Members may have signed that epoch days after its draft. If they did not, ask whose keys these were."
+            "  The members may have signed that epoch several days after it was drafted. If not, ask them"
+            " who had access to the old keys."
         )

@@ -18,7 +18,7 @@ from comity.protocol.writing.body_decoding import decoded
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.spelling import column_as_written
 
-_UNSEEN: Final = "Its step returned no table, so Comity did not see what it sent."
+_UNSEEN: Final = "The step did not return a table, so Comity did not observe what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 
@@ -82,7 +82,7 @@ class Contents:
             columns = [column_as_written(name) for name in classes if classes[name] & of_term]
             yield obligation_form(term).in_words() + (f" (including {first_of(columns)})" if columns else "")
         if others := [name for name in withheld if not permitted.classes_withholding(name)]:
-            yield f"leave out {first_of(list(map(column_as_written, others)))}"
+            yield f"omit {first_of(list(map(column_as_written, others)))}"
         keys = permitted.keys_withheld()
         of_classes = (name for name in version.content.columns if keys_of(name) & keys)
         if exempt := [name for name in of_classes if not permitted.classes_withholding(name)]:

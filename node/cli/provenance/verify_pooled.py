@@ -7,7 +7,7 @@ import msgspec
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.pooled import PooledReport, verify_proof
 from comity.attestation.bundles.roots import Roots, fingerprint
-from comity.node.cli.provenance.report_words import say_members_changed
+from comity.node.cli.provenance.report_words import LEVEL_MEANINGS, say_members_changed
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.words import short, when
@@ -15,9 +15,12 @@ from comity.protocol.pooling.figure_tables import FigureTable, cut_dates, cut_no
 from comity.protocol.pooling.files import read_proof
 
 _LIMITATIONS = (
-    "The proof does not cover arithmetic on these figures, HAVING and ORDER BY, or whether a site's data are true.",
-    "Verification does not compare the question's SQL with the plan that the sites signed.",
-    "It does not check approvals, or whether an answer was later withdrawn or replaced.",
+    (
+        "The proof does not cover arithmetic on these aggregates, HAVING or ORDER BY clauses, or whether a"
+        " site's data is accurate."
+    ),
+    "Verification does not compare the query's SQL with the plan that the sites signed.",
+    "Verification does not check approvals, or whether a response was later withdrawn or replaced.",
 )
 
 
@@ -49,32 +52,36 @@ def verify_pooled(data: bytes, pinned: Roots, *, as_json: bool) -> None:
 def _say(out: Console, report: PooledReport, pinned: Roots, figures: FigureTable) -> None:
     question, pooled, records = report.question, report.pooled, report.records
     out.print(
-        f"Verified: {records.level}. Coalition {pinned.name}, fingerprint {fingerprint(pinned).hex()}.",
+        f"Verified at level {records.level}. Coalition {pinned.name}, fingerprint {fingerprint(pinned).hex()}.",
+        LEVEL_MEANINGS[records.level],
         *filter(None, [records.why_not_rejudged, *records.notes]),
-        f"{question.member} asked question {short(question.id.hex())} at {when(question.header.at)},"
-        f" for {question.body.purpose}:",
+        f"{question.member} submitted query {short(question.id.hex())} at {when(question.header.at)}, for"
+        f" {question.body.purpose}:",
         *(Verbatim(f"| {line}") for line in question.body.sql.splitlines()),
-        f"These sites signed their answers, each under its offer and a permit: {', '.join(pooled.sites)}.",
+        "These sites signed their responses, each covered by the site's offer and a permit:"
+        f" {', '.join(pooled.sites)}.",
     )
     say_members_changed(out, records)
     if absent := [site for site in question.body.sites if site not in pooled.sites]:
-        out.print(f"These sites were asked, and are not in the result: {', '.join(absent)}.")
+        out.print(f"These sites were queried but are not included in the result: {', '.join(absent)}.")
     if pooled.plan.where:
-        out.print(Verbatim(f"They counted the rows with {pooled.plan.where}."))
+        out.print(Verbatim(f"The sites counted only the rows where {pooled.plan.where}."))
     if report.omitted_sites:
         out.print(
-            f"The asker's recorded result does not count {', '.join(report.omitted_sites)} as missing. Either the asker"
-            " used --sites with Comity 0.5 or earlier, or the result was altered. For an exact result, request a new"
-            " proof from an upgraded node.",
-            "With every asked site taken into account, the answers support only these figures:",
+            f"The requester's recorded result does not list {', '.join(report.omitted_sites)} as missing."
+            " Either the requester used --sites with Comity 0.5 or earlier, or the result was altered. For"
+            " an exact result, request a new proof from an upgraded node.",
+            "Taking every queried site into account, the responses support only these aggregates:",
             "",
         )
     else:
         out.print(
-            f"Pooled again, their answers give the figures of version {short(report.version.hex())}:", ""
+            "Pooling the responses again reproduces the aggregates in version"
+            f" {short(report.version.hex())}:",
+            "",
         )
     rows = ([cell.text for cell in row] for row in figures.rows)
-    table(out, figures.headings, rows, "No group has left any site.")
+    table(out, figures.headings, rows, "No site released any groups.")
     out.print(
         "",
         *cut_notes(report.cuts),

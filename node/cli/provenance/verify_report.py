@@ -23,6 +23,7 @@ from comity.node.audit.timeline import Part
 from comity.node.audit.usage import read_lines
 from comity.node.audit.witnesses import confirm
 from comity.node.cli.provenance.report_words import (
+    LEVEL_MEANINGS,
     SAID_MAX,
     coverage_value,
     rows_in_words,
@@ -37,8 +38,9 @@ from comity.node.cli.terminal.words import counted, when
 from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (
-    f"The page is unchecked: this report has the form of an earlier version of Comity. Do not rely on {PAGE},"
-    " or on the column `text` of the tables. It may lack rows of copies and answers. Ask for a new report."
+    "The HTML page was not verified, because this report uses a format from an older version of Comity. Do"
+    f" not rely on {PAGE} or on the `text` column in the tables. Rows for copies and pooled query responses"
+    " may be missing. Request a new report."
 )
 
 _OF_FILE_MANAGERS: Final = re.compile(r"(^|/)(\.DS_Store|\._[^/]*|Thumbs\.db|desktop\.ini)\Z")
@@ -56,11 +58,13 @@ class Demands:
     def of(cls, after: Path | None, witnesses: Sequence[str], required: Sequence[str]) -> Demands:
         parts = list(dict.fromkeys(part.strip() for text in required for part in text.split(",")))
         if unknown := [part for part in parts if part not in get_args(Part)]:
-            raise ConfigError(f"--require {unknown[0]!r:.80} is not one of: {', '.join(get_args(Part))}")
+            raise ConfigError(
+                f"Invalid --require value {unknown[0]!r:.80}. Valid values are: {', '.join(get_args(Part))}."
+            )
         try:
             return cls(after, [parse_verifier(text.strip()) for text in witnesses], parts)
         except DecodeError as exc:
-            raise ConfigError(f"--witness: {exc}") from exc
+            raise ConfigError(f"Invalid --witness key: {exc}") from exc
 
 
 def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bool, as_json: bool) -> None:
@@ -96,20 +100,31 @@ def verify_folder(folder: Path, roots: Roots, demands: Demands, *, is_pinned: bo
         out.print(f"  fingerprint {value['fingerprint']}")
         if not is_pinned:
             out.print(
-                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
+                "  These roots came from the report itself. Compare the fingerprint with one that you"
+                " obtained directly from a member."
             )
-        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
+        out.print(
+            f"Signed by {statement.member} at {when(statement.made)}. None of the signed files has been"
+            " modified."
+        )
         if checked is None:
             out.print(
-                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
+                f"This is a usage statement with {counted(len(lines), 'line')}. Members can check it with"
+                " `comity usage --compare`."
             )
         else:
             _say_checked(out, checked)
         for name in unlisted[:SAID_MAX]:
-            out.print(f"Note: {name} is no part of what was signed.")
+            out.print(f"Note: {name} is not covered by the signature.")
         if unmet:
-            why = " Remove the unsigned files." if added else "" if answers else " It needs a checked page."
-            out.print(f"--require is not met: {', '.join(unmet)}.{why}")
+            why = (
+                " Remove the unsigned files."
+                if added
+                else ""
+                if answers
+                else " This option requires a report whose HTML page can be verified."
+            )
+            out.print(f"--require conditions not met: {', '.join(unmet)}.{why}")
 
     show(value, as_json, say)
     if value.get("missing_count") or unmet:
@@ -123,7 +138,8 @@ def _check_demands(
     if checked is None or checked.verdict is None:
         if demands.after or demands.witnesses:
             raise wrong(
-                "the folder has no log, so it continues nothing and has no witness. Ask for a new report"
+                "the directory contains no log, so --after and --witness cannot be checked. Request a new"
+                " report"
             )
         return None
     if demands.witnesses:
@@ -160,13 +176,13 @@ def _as_json(checked: CheckedReport) -> dict[str, Any]:
 
 def _say_headline(out: Console, checked: CheckedReport, headline: Headline | None) -> None:
     if checked.difference:
-        out.print(f"The report is wrong: {checked.difference}")
+        out.print(f"The report is incorrect: {checked.difference}")
     if not checked.audit.is_derived:
         derived = {outcome: checked.totals[outcome] for outcome in OUTCOMES if checked.totals[outcome]}
-        out.print(_UNCHECKED, f"Totals that follow from the records: {rows_in_words(derived)}.")
+        out.print(_UNCHECKED, f"Totals derived from the records: {rows_in_words(derived)}.")
     if checked.gap is not None:
         out.print(
-            f"Neither report covers the time from {when(checked.gap[0])} to {when(checked.gap[1] - 1)}."
+            f"Neither report covers the period from {when(checked.gap[0])} to {when(checked.gap[1] - 1)}."
         )
     if checked.verdict is not None and headline is not None:
         say_verdict(out, checked.audit, checked.verdict, headline)
@@ -176,31 +192,35 @@ def _say_checked(out: Console, checked: CheckedReport) -> None:
     say_members_changed(out, checked.proof.report)
     if checked.is_page_right:
         out.print(
-            "The page and the tables follow from the records, except for what they mark as the operator's word."
+            "The HTML page and tables match the records, except for items marked as the operator's"
+            " unconfirmed claims."
         )
     out.print(
-        f"Rows that follow from the records: {checked.totals.total()} of {rows_in_words(checked.audit.totals)}."
+        f"Rows confirmed by the records: {checked.totals.total()} of {rows_in_words(checked.audit.totals)}."
     )
     if checked.unproved:
-        out.print("  The other rows have no bundle, and are the node's word.")
+        out.print("  The remaining rows have no bundle, so they are the node's unconfirmed claims.")
     if checked.bundles:
         judged = counted(checked.votes_rejudged, "vote")
         out.print(
-            f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
+            f"Level: {checked.level}, with {counted(checked.records, 'record')} verified and {judged}"
+            " re-evaluated."
         )
+        out.print(f"  {LEVEL_MEANINGS[checked.level]}")
     if checked.verdict is None:
         out.print(
-            "This report is of an earlier version of Comity. It has no log, so nothing proves that it is complete."
+            "This report was generated by an older version of Comity. It contains no log, so its"
+            " completeness cannot be verified."
         )
     if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
-        out.print(f"By the word of {checked.audit.member}:")
+        out.print(f"According to {checked.audit.member} (unconfirmed):")
         say_coverage(out, checked.audit, checked.verdict)
     for note in checked.notes:
         out.print(f"Note: {note}.")
     for row in checked.left_out[:SAID_MAX]:
-        out.print(f"The report leaves out or misstates this row, which follows from its bundles: {row}")
+        out.print(f"The report omits or misstates this row, which was derived from its bundles: {row}")
     if len(checked.left_out) > SAID_MAX:
-        out.print("--json names more such rows.")
+        out.print("Use --json to list more of these rows.")
 
 
 def roots_with(digits: str, folder: Path, roots: Roots) -> Roots:

@@ -22,14 +22,16 @@ app = new_app()
 @command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
 def withheld(
     at: CommonOptions,
-    asset: Annotated[str, argument("ASSET[@PARTITION]", "Only this asset, or this partition of it.")] = "",
+    asset: Annotated[
+        str, argument("ASSET[@PARTITION]", "Only show this asset, or one partition of it.")
+    ] = "",
 ) -> None:
-    """List the rows that row filters left out of your own tables.
+    """List the rows that row filters removed from your organization's tables.
 
-    Only the node that wrote a table knows them, and no partner can ask for them. The node keeps the values for 30
-    days, or for [bold]withheld_days[/bold] in its settings. Then it keeps only the number of rows. The rows of dbt
-    models and of queries are counted without their values. If a step or a command leaves rows out by itself, they are
-    not listed.
+    Only the node that wrote a table has this information, and partners cannot request it. The node retains
+    the filtered values for 30 days by default (configurable with the [bold]withheld_days[/bold] setting).
+    After that, it retains only the row count. For dbt models and SQL queries, the node records the row count
+    but not the values. Rows that a step or command removes in its own code are not listed.
     """
     from comity.node.signing.known_names import known_names
 
@@ -45,16 +47,16 @@ def withheld(
     if partition is not None:
         rows = [row for row in rows if row["partition"] == partition]
     is_partners = bool(whole) and member_of(whole) != member
-    nothing = f"No obligation has left out any rows of {asset or f'the tables of {member}'}."
+    nothing = f"No row filter has removed any rows from {asset or f'the tables of {member}'}."
     if is_partners:
-        nothing = f"Only the organization that writes {name} knows which rows were left out of it."
+        nothing = f"Only the organization that writes {name} can see which rows were removed from it."
     if whole and not rows and (known := known_names(hand)) is not None:
         warn(known.asset_warnings((whole,)), strict=False)
 
     def say(out: Console) -> None:
         table(
             out,
-            ("ASSET", "AT", "OBLIGATION", "COLUMN", "ROWS", "VALUES"),
+            ("ASSET", "TIME", "OBLIGATION", "COLUMN", "ROWS", "VALUES"),
             (
                 (
                     row["asset"] + (f"@{row['partition']}" if row["partition"] else ""),
@@ -69,13 +71,17 @@ def withheld(
             nothing,
         )
         if not rows and not is_partners:
-            out.print("Rows that a command of `comity exec` leaves out by itself are not known here.")
+            out.print("Rows that a `comity exec` command removes in its own code are not recorded.")
         if any(row["values"] for row in rows):
             days = counted(page["days"], "day")
-            out.print(f"Values are kept for {days}, then only the number of rows. --json has all values.")
+            out.print(
+                f"Values are retained for {days}. After that, only the row count is kept. Use --json to see"
+                " all values."
+            )
         elif rows:
             out.print(
-                "Engines and row filters by a list or a flag count rows without their values, and old values expire."
+                "No values are available. Old values expire, and only row counts are recorded for filters"
+                " that run in a database engine or that use a list or a flag."
             )
 
     show({"days": page["days"], "withheld": rows}, at.as_json, say)
