@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
     from comity.node.signing.hand import Hand
 
-app = new_app("audit-mode", "Audit mode: let assets run as before, and see what policy would change.")
+app = new_app("audit-mode", "Run assets without enforcement, and report what the policy would change.")
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
 _WORDING: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
 """Assets share an entry of the report if these fields agree in all their reasons."""
 _END: Final = "comity audit-mode end "
-_DOCTOR: Final = "Run `comity node doctor`"
+_DOCTOR: Final = "To diagnose the problem, run `comity node doctor`."
 STARTING_S: Final = 30.0
 """Longest wait for a node that holds its store and does not answer, because it starts or stops."""
 LOOK_EVERY_S: Final = 0.2
@@ -41,27 +41,29 @@ PatternsArgument = Annotated[
     list[str],
     argument(
         "PATTERN...",
-        "Assets: released, 'reports/*' for one level, 'reports/**' for all below, '*/**' for all.",
+        "Asset names or patterns, such as `released`, 'reports/*' (one level), 'reports/**' (all levels),"
+        " or '*/**' (all assets).",
     ),
 ]
 
 
 @command(app, "start", "comity audit-mode start '*/**'", "comity audit-mode start released 'reports/**'")
 def start(at: CommonOptions, patterns: PatternsArgument) -> None:
-    """Put assets in audit mode: their steps run as before, and the node notes how it would have decided.
+    """Put assets in audit mode, so that their steps run without enforcement.
 
-    This is in force at once, without a restart. The node signs a record of it, which `comity audit` shows. Partners
-    see nothing of these steps, and their outputs have no lineage.
+    The node records how it would have decided each step. The change takes effect immediately, without a
+    restart. The node signs a record of the change, which appears in `comity audit` reports. Partners do not
+    see these steps, and their outputs have no lineage.
     """
     _switch_audit_mode(at, patterns, begins=True)
 
 
 @command(app, "end", "comity audit-mode end released", "comity audit-mode end '*/**'")
 def end(at: CommonOptions, patterns: PatternsArgument) -> None:
-    """End audit mode for assets: from their next step on, policy is enforced.
+    """Take assets out of audit mode, so that the policy is enforced from their next step onward.
 
-    Enforce the inputs of an asset first, and materialize them: an enforced step reads no governed input without
-    lineage.
+    Work from upstream to downstream: end audit mode for an asset's inputs and materialize them first. An
+    enforced step cannot read a governed input that has no lineage.
     """
     _switch_audit_mode(at, patterns, begins=False)
 
@@ -84,7 +86,7 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
     problem = _sign_change(hand) if home.governed.exists() else ""
     noted = read_governed_file(home)
     warnings = [
-        f"no policy covers {assets_as_written(name)}: is the name right?"
+        f"No policy covers {assets_as_written(name)}. Check that the name is correct."
         for name in wholes
         if noted
         and "*" not in name
@@ -96,17 +98,23 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) 
         read_observed(home.path).patterns,
     ):
         problem = (
-            problem or "its disk was set back, or a coalition is out, or lacks a certificate or a policy"
+            problem
+            or "the node's disk was reverted to an earlier state, or a coalition is unavailable or is"
+            " missing a certificate or policy"
         )
         if begins:
             write_observed(home, before)
             raise ConfigError(
-                f"audit mode has not begun, because the node cannot sign that: {problem}. {_DOCTOR}"
+                "Audit mode was not enabled, because the node cannot sign the change:"
+                f" {problem.removesuffix('.')}. {_DOCTOR}"
             )
-        warnings.append(f"policy is enforced, but the node cannot sign that yet: {problem}. {_DOCTOR}")
+        warnings.append(
+            "The policy is now enforced, but the node cannot sign the change yet:"
+            f" {problem.removesuffix('.')}. {_DOCTOR}"
+        )
     elif not noted and read_restores(home):
         warnings.append(
-            "no asset is in audit mode until the restored node has started, and has signed the change"
+            "Audit mode will not take effect until the restored node has started and signed the change."
         )
     warn(warnings, strict=False)
     value = {"patterns": list(observed.patterns), "warnings": warnings}
@@ -142,7 +150,7 @@ def _setting_sentence(patterns: list[str]) -> str:
     from comity.node.client.audit_mode_file import Observed
 
     if not patterns:
-        return "No asset is in audit mode: policy is enforced for all assets that it covers."
+        return "No assets are in audit mode. The policy is enforced for every asset it covers."
     return f"In audit mode: {assets_as_written(Observed(tuple(patterns)).words())}."
 
 
@@ -156,10 +164,16 @@ def _setting_sentence(patterns: list[str]) -> str:
 )
 def report(
     at: CommonOptions,
-    asset: Annotated[str, option("PATTERN", "Only assets that match.")] = "",
-    days: Annotated[int, number(1, 90, "Only steps of the last so many days. The node keeps 90 days.")] = 90,
+    asset: Annotated[str, option("PATTERN", "Only include assets that match this pattern.")] = "",
+    days: Annotated[
+        int,
+        number(1, 90, "Only include steps from this many past days. The node retains 90 days of history."),
+    ] = 90,
 ) -> None:
-    """Show how the steps in audit mode would have been decided, by asset and reason, and what to do next."""
+    """Show how steps in audit mode would have been decided, and what to do next.
+
+    Results are grouped by asset and reason.
+    """
     value = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
     show(value, at.as_json, lambda out: say_report(out, value))
 
@@ -169,16 +183,16 @@ def say_report(out: Console, report: ObservationReport) -> None:
     out.print(_setting_sentence(report["patterns"]))
     for gap in sorted(report["gaps"], key=lambda gap: gap["first"]):
         out.print(
-            f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was in"
-            " audit mode."
+            f"Nothing was recorded from {when(gap['first'])} to {when(gap['last'])}, because the node was"
+            " down or no assets were in audit mode."
         )
     if enforced := report.get("enforced"):
-        out.print(f"Steps ran in audit mode for assets that are enforced now: {first_of(enforced)}.")
+        out.print(f"These assets ran in audit mode earlier and are now enforced: {first_of(enforced)}.")
     if not report["assets"]:
-        out.print(f"No {'other ' if enforced else ''}step in audit mode has run in this time.")
+        out.print(f"No {'other ' if enforced else ''}steps ran in audit mode during this period.")
     elif report["ungoverned"]:
         named = first_of(report["ungoverned"])
-        without = f"{len(report['ungoverned'])} of them without any policy: {named}"
+        without = f"{len(report['ungoverned'])} of them not covered by any policy: {named}"
         out.print(f"{counted(report['assets'], 'asset')}, {without}.")
     else:
         out.print(f"{counted(report['assets'], 'asset')}, each covered by a policy.")
@@ -197,7 +211,7 @@ def say_left_open(out: Console, gaps: Sequence[LeftOpen]) -> None:
     """Print the columns and assets that no class reaches."""
     if gaps:
         out.print(
-            "Left open. To close it, add an entry to the policy, or list the columns with their classes:"
+            "Policy gaps. To close a gap, add an entry to the policy, or list the columns with their classes:"
         )
     for gap in gaps:
         out.print(f"  {gap['asset']}: {gap['message']}")
@@ -226,23 +240,30 @@ def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
     _say_next(out, [entry for same in current for entry in same])
     for same in reasons[len(current) :]:
         because = f": {visible_word(same[0]['message'])}" if same[0]["message"] else ""
-        out.print(f"    earlier, {same[0]['outcome']}{because} ({_frequency(same)})")
+        out.print(f"    previously {same[0]['outcome']}{because} ({_frequency(same)})")
 
 
 def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
     """Print the readers and the advice of the newest run, without repeats."""
     if readers := sorted({reader for entry in entries for reader in entry["readers"]}):
-        out.print(f"    these read it, and would not get that part either: {', '.join(readers)}")
+        out.print(f"    downstream readers that would also lose this data: {', '.join(readers)}")
     if entries[0]["outdated"]:
-        out.print("    the policy has changed since: run the step again to see how it would be decided now")
+        out.print(
+            "    The policy has changed since this run. Rerun the step to see how it would be decided now."
+        )
     by_action: defaultdict[str, list[ObservationEntry]] = defaultdict(list)
     for entry in filter(itemgetter("advice"), entries):
-        by_action[entry["advice"].partition(". ")[0]].append(entry)
+        by_action[_split_advice(entry)[0]].append(entry)
     for alike in by_action.values():
-        sentences = dict.fromkeys(sentence for entry in alike for sentence in entry["advice"].split(". "))
-        out.print(f"    next: {visible_word('. '.join(sentences))}")
+        sentences = dict.fromkeys(sentence for entry in alike for sentence in _split_advice(entry))
+        out.print(f"    Next step: {visible_word('. '.join(sentences))}.")
         for line in _merged_commands([entry["command"] for entry in alike if entry["command"]]):
             out.print(f"      {line}")
+
+
+def _split_advice(entry: ObservationEntry) -> list[str]:
+    """Split an entry's advice into sentences, without their final periods."""
+    return entry["advice"].removesuffix(".").split(". ")
 
 
 def _merged_commands(commands: Sequence[str]) -> list[str]:
@@ -264,7 +285,7 @@ def _count(same: Sequence[ObservationEntry], noun: str) -> str:
 
 def _runs(same: Sequence[ObservationEntry]) -> str:
     partitions = same[0]["partitions"] if len(same) == 1 else 0
-    return _count(same, "run") + (f" of {partitions} partitions" if partitions > same[0]["runs"] else "")
+    return _count(same, "run") + (f" across {partitions} partitions" if partitions > same[0]["runs"] else "")
 
 
 def _frequency(same: Sequence[ObservationEntry]) -> str:

@@ -26,7 +26,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 if TYPE_CHECKING:
     from comity.protocol.deciding.evidence import Hardware, Quoted
 
-app = new_app("evidence", "Check the evidence of a TPM or a confidential machine.")
+app = new_app("evidence", "Verify attestation evidence from a TPM or a confidential computing platform.")
 
 FILE_BYTES_MAX: Final = 4 * 1_048_576
 STARTS: Final[dict[Hardware, bytes]] = {
@@ -44,7 +44,8 @@ def content_of(file: Path) -> bytes:
     with file.open("rb") as opened:
         if len(data := opened.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{file} has more than {FILE_BYTES_MAX} bytes, so it is not evidence or an endorsement"
+                f"{file} is larger than {FILE_BYTES_MAX} bytes, which is too large to be evidence or an"
+                " endorsement."
             )
     with suppress(ValueError):
         text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
@@ -68,8 +69,8 @@ def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
         if re.match(start, quoted.report):
             return kind, _tpm2_quote(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
     raise ConfigError(
-        f"{file} is not evidence of a TPM 2.0, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, in binary, hex or base64."
-        " Name the evidence first, and certificates after it"
+        f"{file} is not recognized as TPM 2.0, AMD SEV-SNP, Azure, Intel TDX, or AWS Nitro evidence in"
+        " binary, hex, or base64 format. Pass the evidence file first, followed by any certificates."
     )
 
 
@@ -92,8 +93,9 @@ def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
             parts.setdefault("values", file)
     if missing := sorted({"signature", "key", "values"} - set(parts)):
         raise ConfigError(
-            f"the quote lacks its {', '.join(missing)}. Add the files of `tpm2_quote -s SIGNATURE -o VALUES` "
-            "and `tpm2_readpublic -o KEY`, in their default formats: PEM lacks the attributes of the key"
+            f"The TPM quote is incomplete (missing: {', '.join(missing)}). Pass the files written by"
+            " `tpm2_quote -s SIGNATURE -o VALUES` and `tpm2_readpublic -o KEY`. Use their default formats,"
+            " because PEM omits the key's attributes."
         )
     return Quoted(message, tuple(leaves[:1]), b"", parts["signature"], parts["key"], parts["values"])
 
@@ -102,8 +104,30 @@ def _read_roots(file: Path) -> dict[bytes, bytes]:
     from comity.attestation.evidence.verifying import roots_in
 
     if not (roots := roots_in(content_of(file))):
-        raise ConfigError(f"--root {file} has no certificate of a root, in PEM or DER")
+        raise ConfigError(f"--root {file} does not contain a root certificate in PEM or DER format.")
     return roots
+
+
+EndorsementsArgument = Annotated[
+    list[Path] | None,
+    argument(
+        "[ENDORSEMENT]...",
+        "Supporting files: certificates, revocation lists, Intel collateral, or tpm2_quote output.",
+    ),
+]
+FileArgument = Annotated[
+    Path,
+    argument("FILE", "The attestation report, quote, or document, in binary, hex, or base64 format."),
+]
+MomentOption = Annotated[
+    str, option("TIME", "Verify as of this UTC time. Defaults to the current time.", "--at")
+]
+RootOption = Annotated[
+    list[Path] | None, option("FILE", "An additional root certificate to trust. May be repeated.")
+]
+FirmwareOption = Annotated[
+    list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version. May be repeated.")
+]
 
 
 @command(
@@ -112,31 +136,34 @@ def _read_roots(file: Path) -> dict[bytes, bytes]:
     "comity evidence check report.bin vcek.der cert_chain.pem --firmware milan:3.0.8.115",
     "comity evidence check quote.dat collateral.json --at 2025-06-20",
     "comity evidence check quote.msg quote.sig quote.pcrs ak.pub ek.der --root maker.pem",
-    statuses="[bold]Exit status:[/bold] 0 no line has tier 0; 1 a line has tier 0; 2 an option or a file is wrong.",
+    statuses=(
+        "[bold]Exit status:[/bold] 0 every check allows at least tier 1; 1 a check failed (tier 0); 2"
+        " invalid option or file."
+    ),
 )
 def check(
-    file: Annotated[Path, argument("FILE", "The report, quote or document: binary, hex or base64.")],
-    endorsements: Annotated[
-        list[Path] | None,
-        argument("[ENDORSEMENT]...", "Certificates, revocation lists, collateral, or files of tpm2_quote."),
-    ] = None,
-    nonce: Annotated[str | None, option("HEX", "The nonce that the evidence has to contain.")] = None,
-    moment: Annotated[str, option("TIME", "Judge at this time in UTC. Default: now.", "--at")] = "",
-    root: Annotated[list[Path] | None, option("FILE", "Also trust this root. May be repeated.")] = None,
-    firmware: Annotated[list[str] | None, option("NAME:N.N", "The lowest firmware. May be repeated.")] = None,
+    file: FileArgument,
+    endorsements: EndorsementsArgument = None,
+    nonce: Annotated[str | None, option("HEX", "Nonce that the evidence must contain.")] = None,
+    moment: MomentOption = "",
+    root: RootOption = None,
+    firmware: FirmwareOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Check the evidence of a TPM, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, and say which tier it can give.
+    """Verify hardware attestation evidence, and show the highest trust tier it supports.
 
-    Each check prints a line with the highest tier that it allows. The lowest line decides. The command needs no node
-    and fetches nothing. Unless a line has tier 0, it prints the platform and firmware for `comity reference publish`.
+    The command accepts TPM, AMD SEV-SNP, Azure, Intel TDX, and AWS Nitro evidence. It prints one line per
+    check, with the highest tier that the check allows. The overall tier is the lowest of these. The command
+    does not need a node and does not download anything. Unless a check results in tier 0, it also prints the
+    platform and firmware values to pass to `comity reference publish`.
 
-    Give the further files in any order. AMD SEV-SNP needs the VCEK or VLEK and AMD's chain, and Azure's JSON needs
-    AMD's chain; AMD's revocation list is optional. Intel TDX needs Intel's collateral, or its tier is at most 2. AWS
-    Nitro needs no file, but a document older than three hours needs --at.
+    Pass supporting files in any order. AMD SEV-SNP requires the VCEK or VLEK certificate and AMD's
+    certificate chain, and Azure's JSON evidence requires AMD's certificate chain. AMD's revocation list is
+    optional. Intel TDX is limited to tier 2 unless you pass Intel's collateral. AWS Nitro needs no supporting
+    files, but you must use --at for a document that is more than three hours old.
 
-    A message of `tpm2_quote` needs its signature and register values, the key from `tpm2_readpublic -o`, and the
-    endorsement certificate. Name the maker's root with --root.
+    For a message from `tpm2_quote`, also pass its signature and register values, the key from
+    `tpm2_readpublic -o`, and the endorsement certificate. Use --root to trust the TPM manufacturer's CA.
     """
     from comity.attestation.evidence import nitro
     from comity.attestation.evidence.verdict import (
@@ -149,7 +176,7 @@ def check(
     from comity.attestation.evidence.verifying import is_endorsement, verify
 
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
-        raise ConfigError(f"--nonce {nonce!r:.80} is not hex: write two digits for each byte")
+        raise ConfigError(f"--nonce {nonce!r:.80} is not valid hex. Use two hex digits per byte.")
     t = seconds_of("--at", moment) if moment else int(time.time())
     others = [content_of(path) for path in endorsements or ()]
     roots = {digest: der for path in root or () for digest, der in _read_roots(path).items()}
@@ -158,7 +185,8 @@ def check(
     for named, data in zip(endorsements or (), others, strict=True):
         if kind != "tpm2" and not is_endorsement(kind, data):
             raise ConfigError(
-                f"{named} is damaged, or has no certificate, revocation list or collateral for {kind}"
+                f"{named} is corrupted, or does not contain a certificate, revocation list, or collateral"
+                f" for {kind}."
             )
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
     verdict = verify(kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots)))
@@ -167,6 +195,7 @@ def check(
     deciding = verdict.deciding if verdict.tier < TIER_MAX else None
     sound, late = verdict.tier > 0, deciding and _ABOUT_TIME.search(deciding.text)
     made_at = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
+    suggested = when(min(made_at, 2**37)) if made_at else "TIME"
     result = {
         "kind": kind,
         "at": t,
@@ -175,36 +204,40 @@ def check(
         "platform": platform_of(kind, verdict).hex() if sound else "",
         "firmware": verdict.firmware if sound else "",
         "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
-        "hint": f"To judge it at another time, add --at {when(min(made_at, 2**37)) if made_at else 'TIME'}."
-        if late
-        else "",
+        "hint": f"To verify it as of a different time, add --at {suggested}." if late else "",
     }
-    show(result, as_json, lambda out: _say(out, result))
+    show(result, as_json, lambda out: _say(out, result, has_nonce=nonce is not None))
     if not sound:
         raise typer.Exit(NEGATIVE)
 
 
-def _say(out: Console, result: Json) -> None:
+def _say(out: Console, result: Json, *, has_nonce: bool) -> None:
     from comity.attestation.evidence.verifying import platform_caveats
     from comity.protocol.deciding.editions import Edition
 
-    out.print(f"Evidence of the kind {result['kind']}, judged at {when(result['at'])}:")
+    out.print(f"Evidence type {result['kind']}, checked as of {when(result['at'])}:")
     for line in result["lines"]:
-        mark = "decides" if line["deciding"] else ""
+        mark = "lowest" if line["deciding"] else ""
         out.print(f"{mark:7} tier {line['tier']}  {line['check']:13}  {line['text']}")
-    out.print(f"This evidence can give at most tier {result['tier']}. {result['hint']}".strip())
+    out.print(f"This evidence supports at most tier {result['tier']}. {result['hint']}".strip())
     if result["tier"]:
         facts = {"platform": result["platform"], "firmware": result["firmware"], **result["boot"]}
         for name in filter(facts.get, facts):
             out.print(f"  {name:11}  {facts[name]}")
         least = f" --firmware {result['firmware']}" if result["firmware"] else ""
-        if any(line["check"] == "nonce" and line["text"].startswith("No ") for line in result["lines"]):
-            out.print("Without --nonce, nothing shows that the evidence was made for you, or when.")
+        if not has_nonce:
+            out.print(
+                "Without --nonce, there is no proof of when the evidence was generated, or that it was"
+                " generated for you."
+            )
         if result["kind"] == "tpm2":
-            out.print("Only other members' challenges can show that the key is in the certified TPM.")
+            out.print(
+                "Only challenges from other members can prove that the key resides in the certified TPM."
+            )
         for caveat in platform_caveats(result["kind"], Edition.FOURTH):
             out.print(f"Note that {caveat}.")
         out.print(
-            "A coalition also needs reference values for it. Add these options to `comity reference publish`:"
+            "To use this platform in a coalition, publish reference values for it by passing these options"
+            " to `comity reference publish`:"
         )
         out.print(f"  --type {result['kind']} --platform {result['platform']}{least}")

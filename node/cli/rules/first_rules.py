@@ -25,7 +25,9 @@ _ROWS_MAX: Final = 6
 DagsterOption = Annotated[
     Path | None,
     option(
-        "PATH", "The folder or the definitions file of a Dagster project to propose rules for.", "--dagster"
+        "PATH",
+        "Dagster project to propose rules for. Pass its directory or its definitions file.",
+        "--dagster",
     ),
 ]
 
@@ -59,7 +61,9 @@ def propose_rules(
     unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
     if unread and not read and not ruled:
         name, (problem, *lines) = next(iter(unread.items()))
-        raise ProjectFailedError("\n  ".join([f"{name}: {problem}; nothing was made", *lines]))
+        raise ProjectFailedError(
+            "\n  ".join([f"Nothing was created, because {name} could not be loaded: {problem}", *lines])
+        )
     tables = tuple({table.asset: table for location in read.values() for table in location.tables}.values())
     if not locations and dagster is None:
         tables = tuple(scripted_tables(scripts or Path()))
@@ -100,7 +104,9 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Loc
         return {}
     try:
         if dagster is not None and not dagster.exists():
-            raise ConfigError("there is no such folder or file; name that of the Dagster project")
+            raise ConfigError(
+                "No such file or directory. Specify the Dagster project's directory or definitions file."
+            )
         projects = list(find_projects(dagster or Path()))
         require_packages(webserver=False)
     except ConfigError as exc:
@@ -112,22 +118,21 @@ def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Loc
 def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
     """Print what was found in a project, so that people look at it."""
     for failure in value["unread"]:
-        out.print(
-            f"Nothing is proposed for the assets of {failure['location']}, because {failure['problem']}:"
-        )
+        out.print(f"No rules were proposed for the assets in {failure['location']}: {failure['problem']}")
         for line in failure["traceback"]:
             out.print(f"  {line}")
     for path, text in value["additions"].items():
         if path.endswith(".toml"):
             out.print(
-                f"{path} lacks entries for assets of the project. Add them before its first [[assets]],"
+                f"{path} is missing entries for some of the project's assets. Add these before the first"
+                " [[assets]] entry,"
             )
             out.print("because the first entry that matches an asset applies:")
         else:
-            out.print(f"These entries need a rule. Add it to {path}:")
+            out.print(f"These entries also need the following rule. Add it to {path}:")
         out.print("", *text.splitlines(), "")
     if value["additions"]:
-        out.print("If your node runs with these rules, bring the change into force:")
+        out.print("If your node is already running with this policy, publish the change:")
         out.print(f"  comity policy publish --policy {word(str(value['policy']))}")
     if not value["ruled"]:
         _say_effects(out, value)
@@ -137,30 +142,36 @@ def _say_effects(out: Console, value: dict[str, Any]) -> None:
     """Print what new rules will do in the next run, and what they cannot know."""
     proposals = value["proposals"]
     if value["assets"]:
-        out.print(f"The rules were proposed from the {counted(value['assets'], 'asset')} of the project.")
+        out.print(f"Proposed rules based on the project's {counted(value['assets'], 'asset')}.")
     else:
-        out.print("No Dagster assets and no outputs of comity.step were found here.")
-        out.print("If you have some, `comity policy template comity --dagster FILE` proposes their entries.")
+        out.print("No Dagster assets or comity.step outputs were found in this directory.")
+        out.print(
+            "If your assets are defined elsewhere, generate entries for them with `comity policy template"
+            " comity --dagster FILE`."
+        )
     if value["closed"] and len(proposals) > _ROWS_MAX:
         _print_summary(out, proposals, value["policy"])
         return
     if proposals:
         rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
-        out.print("Look at these assets, and correct the rules if they are wrong:")
-        table(out, ("ASSET", "LOOKS PERSONAL", "LEAVES THE ORGANIZATION"), rows, "")
+        out.print("Review these assets, and correct the rules if needed:")
+        table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
     effects = [row["next_run"] for row in proposals if row["next_run"]]
-    for line in effects or ["No asset is known to leave the organization, so nothing is dropped yet."]:
+    for line in effects or ["No exports were detected, so no columns are dropped yet."]:
         out.print(line)
-    out.print(f'An asset leaves if its entry in {value["policy"]} has data_class = "outgoing".')
+    out.print(
+        f'An asset is treated as an export if its entry in {value["policy"]} has data_class = "outgoing".'
+    )
     if value["closed"]:
-        out.print('It then stores only the columns that its entry lists, as in keep = ["ward", "days"].')
-        out.print(f"Write these lists by hand, or run your pipeline once and then: {REVIEW}")
+        out.print('An export stores only the columns in its allowlist, such as keep = ["ward", "days"].')
+        out.print(f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW}")
     else:
         out.print(
-            "These rules are open: it loses only the columns in that file's list `personal`, and any other leaves."
+            "This policy is open: an export drops only the columns in the policy's `personal` list, and all"
+            " other columns are exported."
         )
-        out.print(f"To let only listed columns leave, run your pipeline once and then: {REVIEW}")
-    out.print(f"For a first policy, edit only {value['policy']}.")
+        out.print(f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW}")
+    out.print(f"To get started, you only need to edit {value['policy']}.")
 
 
 def _print_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
@@ -176,7 +187,9 @@ def _print_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -
         out.print(f"  ... and {counted(len(reasons) - _ROWS_MAX, 'other reason')}")
     personal = sum(bool(row["personal"]) for row in proposals)
     out.print(
-        f"Columns look personal in {counted(personal, 'asset')}. To find missed exports, run in your project:",
+        f"Found possible PII in {counted(personal, 'asset')}. To find exports that were missed, run this in"
+        " your project:",
         f"  comity policy lint {word(policy)} --dagster .",
-        f"An export stores only allowlisted columns. Run your pipeline once, and then: {REVIEW}",
+        "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
+        f" then run: {REVIEW}",
     )

@@ -10,7 +10,7 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import OutOption, SigningOptions, StrictOption, option
 from comity.node.cli.terminal.output import warn
 
-app = new_app("owner-policy", "Say how an owner consents to the use of its data.")
+app = new_app("owner-policy", "Set how your organization consents to the use of data that it owns.")
 
 
 @command(
@@ -25,19 +25,21 @@ def publish_owner_policy(
         list[str],
         option(
             "CLASS=MODE",
-            "The consent for a data class, or for * as every other class: `live` (our vote is needed each "
-            "time) or `standing:DAYS`. May be repeated.",
+            "Consent mode for a data class, or for all other classes with `*`. MODE is `live` (each use"
+            " requires your organization's vote) or `standing:DAYS` (consent is granted in advance for that"
+            " many days). May be repeated.",
         ),
     ],
     rules: Annotated[
-        Path | None, option("FILE", "A file with Cedar rules that bind everybody who uses our data.")
+        Path | None, option("FILE", "A file of Cedar rules that apply to everyone who uses your data.")
     ] = None,
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
-    """Publish how this organization consents to the use of data that it owns.
+    """Publish how your organization consents to the use of data that it owns.
 
-    Only the newest such record counts. A data class that is neither named nor covered by `*` is live.
+    Only the most recent owner policy applies. A data class that is not listed or covered by `*` defaults to
+    `live`, which means that each use requires your organization's vote.
     """
     from comity.node.signing.known_names import known_names
     from comity.node.signing.publications import owner_policy_record, owner_rules_warnings
@@ -50,6 +52,6 @@ def publish_owner_policy(
     warnings = known.data_class_warnings(classes) if known else []
     warnings += owner_rules_warnings(hand, rules)
     warn(warnings, strict=strict)
-    others = "" if "*" in classes else "; every other class is live: our vote is needed each time"
-    sentence = f"Owner policy of {author.member}: {', '.join(consent)}{others}."
+    others = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
+    sentence = f"Owner policy for {author.member}: {', '.join(consent)}{others}."
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)

@@ -48,51 +48,61 @@ MembersOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "The card of a member, so that its assets are known. Also for a member that joins later. May be "
-        "repeated.",
+        "A member's card (public identity file), so that patterns for that member's assets are recognized."
+        " The member does not need to have joined yet. May be repeated.",
         "--card",
     ),
 ]
 _TaxonomyOption = Annotated[
-    Path | None, option("FILE", "The taxonomy, to find classes that it lacks.", "--taxonomy")
+    Path | None,
+    option(
+        "FILE", "Taxonomy file to check against. Classes that it does not define are reported.", "--taxonomy"
+    ),
 ]
 _DbtOption = Annotated[
     Path | None,
-    option("PATH", "A dbt project to compare the policy with: its folder, or its manifest.json.", "--dbt"),
+    option(
+        "PATH", "A dbt project to compare with the policy. Pass its directory or its manifest.json.", "--dbt"
+    ),
 ]
 _ProjectOption = Annotated[
     Path | None,
     option(
         "PATH",
-        "A Dagster project to compare the policy with: its folder, or its definitions file.",
+        "A Dagster project to compare with the policy. Pass its directory or its definitions file.",
         "--dagster",
     ),
 ]
 
-app = new_app("policy", "Start policies from templates, check them, and publish them.")
+app = new_app("policy", "Create, check, test, and publish policies.")
 
 
 @command(
     app, "template", "comity policy template site/", "comity policy template comity --dagster my_project"
 )
 def template(
-    folder: Annotated[Path, argument("DIR", "The folder to write to. No file is overwritten.")],
+    folder: Annotated[Path, argument("DIR", "Directory to write to. Existing files are never overwritten.")],
     dagster: DagsterOption = None,
     scripts: Annotated[
         Path | None,
-        option("DIR", "A folder of scripts with `comity.step` to propose rules for.", "--scripts"),
+        option(
+            "DIR",
+            "A directory of scripts that use `comity.step`. Rules are proposed for their outputs.",
+            "--scripts",
+        ),
     ] = None,
     closed: ClosedOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a taxonomy, a policy and its rules to start from, with comments. docs/rules.md has more rules.
+    """Generate a starter taxonomy, policy, and rules file, with explanatory comments.
 
-    With --dagster or --scripts the rules are proposed from a project, as by `comity init`. If the folder has rules
-    already, the command prints the entries that they lack, such as those of new assets. Without these options, it
-    writes an example for a coalition.
+    With --dagster or --scripts, the command proposes rules based on your project, as `comity init` does. If
+    the directory already contains a policy, it prints the missing entries instead, such as those for new
+    assets. Without either option, it writes an example for a coalition. See docs/rules.md for more example
+    rules.
     """
     if scripts is not None and (dagster is not None or not scripts.is_dir()):
-        raise ConfigError("--scripts needs a folder that exists, and cannot be combined with --dagster")
+        raise ConfigError("--scripts must be an existing directory, and cannot be used with --dagster.")
     if dagster is not None or scripts is not None:
         value = propose_rules(folder, dagster, as_json=as_json, scripts=scripts, closed=closed)
         show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
@@ -115,17 +125,19 @@ def template(
         {"files": files},
         as_json,
         "Wrote " + ", ".join(files),
-        "Next: change them to say what you share and for what purpose, and check them:",
+        "Next, edit these files to describe what you share and for what purpose. Then check them:",
         f"  comity policy lint {files[1]} --taxonomy {files[0]}",
-        "Then draft a coalition with them: `comity coalition new`, with the cards of its members.",
+        "To draft a coalition that uses them, run `comity coalition new` with each member's card.",
     )
 
 
 def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
     listed = ", ".join(value["written"])
-    out.print(f"Wrote {listed}" if listed else f"Wrote nothing, because {folder} has rules already.")
+    out.print(
+        f"Wrote {listed}" if listed else f"No files were written, because {folder} already contains a policy."
+    )
     if value["ruled"] and value["assets"] and not value["additions"]:
-        out.print(f"They cover the {counted(value['assets'], 'asset')} of the project.")
+        out.print(f"The policy covers the project's {counted(value['assets'], 'asset')}.")
     say_proposed_rules(out, value)
 
 
@@ -140,23 +152,25 @@ def _say_proposed(out: Console, folder: Path, value: dict[str, Any]) -> None:
 )
 def lint_policy(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "A policy file (TOML), or a file with rules alone (.cedar).")],
+    file: Annotated[Path, argument("FILE", "A policy file (TOML), or a standalone rules file (.cedar).")],
     taxonomy_file: _TaxonomyOption = None,
     card: MembersOption = None,
     dbt: _DbtOption = None,
     dagster: _ProjectOption = None,
-    strict: Annotated[bool, flag("--strict", "End with status 1 if there are warnings, too.")] = False,
+    strict: Annotated[bool, flag("--strict", "Also exit with status 1 if there are warnings.")] = False,
 ) -> None:
-    """Find errors and doubtful rules in a policy: where they are, and what was probably meant.
+    """Check a policy for errors and likely mistakes, and suggest fixes.
 
-    An error keeps the policy from being accepted (status 1). A warning is about a rule that probably does not say
-    what its author wants, or an entry that never applies (status 1 with --strict). The patterns of assets are
-    compared with the members of your coalition, with the cards that you name, and with the assets that the node
-    knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to
-    your organization, or else to that of the first card.
+    Errors prevent the policy from being accepted (exit status 1). Warnings flag rules that probably don't do
+    what the author intended, and entries that never apply (exit status 1 only with --strict).
 
-    With --dagster, the command loads every code location and reports stale entries, likely renames, unclassified
-    assets, and undecided columns. This needs no node, so you can run it with --strict in a pull request.
+    Asset patterns are checked against the members of your coalition, any cards you pass, and (if the node is
+    running) the assets known to the node. With --dbt, data classes and columns are also compared with a dbt
+    project. The project is assumed to belong to your organization or, if that is unknown, to the member in
+    the first card.
+
+    With --dagster, the command loads every code location and reports stale entries, likely renames,
+    unclassified assets, and undecided columns. No node is needed, so you can run this in CI with --strict.
     """
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
@@ -169,9 +183,7 @@ def lint_policy(
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     compared, project, left_open, of_lines = None, None, list["LeftOpen"](), dict[str, str]()
     if file.suffix == ".cedar":
-        if dbt or dagster:
-            tool = "dbt" if dbt else "Dagster"
-            raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with {tool}")
+        _reject_project_options(file, dbt, dagster)
         rules_path, rules, known, names = file, read_rules(file), PolicyNames(), list["FileWarning"]()
         problems = lint(rules, known)
     else:
@@ -210,6 +222,15 @@ def lint_policy(
         raise typer.Exit(NEGATIVE)
 
 
+def _reject_project_options(file: Path, dbt: Path | None, dagster: Path | None) -> None:
+    """Raise `ConfigError` if a standalone rules file is combined with --dbt or --dagster."""
+    if dbt or dagster:
+        tool = "dbt" if dbt else "Dagster"
+        raise ConfigError(
+            f"{file} contains only rules. To compare with {tool}, specify the policy file (TOML) instead."
+        )
+
+
 def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> None:
     say_warnings(out, value["names"])
     for problem in value["problems"]:
@@ -217,7 +238,7 @@ def _say_linted(out: Console, value: dict[str, Any], *, has_entries: bool) -> No
         place = f"{value['file']}:{problem['line']}:{problem['column']}"
         out.print(f"{place}: {problem['severity']}: {problem['message']} [{problem['code']}]{hint}")
     for row in value["obligations"]:
-        assets = f"the assets of {row['pattern']} that it matches" if row["pattern"] else "its assets"
+        assets = f"matching assets in {row['pattern']}" if row["pattern"] else "the assets it matches"
         out.print(f"{row['rule']}, for {assets}: {row['message']}")
     say_left_open(out, value["left_open"])
     out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
@@ -256,7 +277,7 @@ def _obligation_sentence(obliged: RuleObligation) -> str:
     obligation = obliged.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:
         if obliged.entry is not None:
-            return f"refuses everything there, because {cause_sentence(ROWS_BY_MISSING, {})}"
+            return f"refuses every write, because {cause_sentence(ROWS_BY_MISSING, {})}"
         obligation = Obligation(obligation.code, {**obligation.parameters, "column": "`rows_by`"})
     return with_counting(obligation_form(obligation))
 
@@ -324,16 +345,21 @@ def _compared_with_dbt(
 )
 def try_policy(
     at: CommonOptions,
-    files: Annotated[list[Path], argument("POLICY...", "The policy files (TOML) of the draft: all of them.")],
+    files: Annotated[list[Path], argument("POLICY...", "All of the draft's policy files (TOML).")],
     taxonomy_file: DraftTaxonomyOption = None,
-    days: Annotated[int | None, number(1, 36_500, "Only decisions of so many days. Default: all.")] = None,
+    days: Annotated[
+        int | None,
+        number(1, 36_500, "Only test decisions from this many past days. Defaults to all decisions."),
+    ] = None,
 ) -> None:
-    """List the past decisions that a draft of policies would change, and why.
+    """Show which past decisions a draft policy would change, and why.
 
-    The local node judges the decisions that it holds again, as it judges when it votes. Each is judged on the records
-    that its votes rested on. Nothing is stored or sent, and nobody has to sign the draft.
+    The local node re-evaluates its stored decisions under the draft, the same way it evaluates a step when it
+    votes. Each decision is re-evaluated using the records that its original votes relied on. Nothing is
+    stored or sent, and the draft does not need to be signed.
 
-    The status is 1 if a decision would change, or if no decision can be judged again.
+    The command exits with status 1 if any decision would change, or if none of the decisions could be
+    re-evaluated.
     """
     from comity.node.cli.rules.policy_test_words import grouped_trial, say_tried
     from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
@@ -346,13 +372,13 @@ def try_policy(
     judged, before = 0, ""
     others: list[OtherDecision] = []
     unjudged: list[UnjudgedDecision] = []
-    with work("the node judges past decisions again", as_json=at.as_json) as progress:
+    with work("re-evaluating past decisions", as_json=at.as_json) as progress:
         while True:
             page = client.try_decisions(DecisionTrialForm(draft, since, before))
             judged, before = judged + page.judged, page.next
             others += page.others
             unjudged += page.unjudged
-            progress.told(f"the node judges past decisions again: {judged + len(unjudged)}")
+            progress.told(f"re-evaluating past decisions: {judged + len(unjudged)}")
             if not before:
                 break
     value = grouped_trial(judged, others, unjudged)
@@ -363,17 +389,28 @@ def try_policy(
 
 def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:
     if members is not None:
-        out.print(f"Its patterns were compared with the assets of these members: {', '.join(members)}.")
+        out.print(f"Checked the policy's patterns against the assets of these members: {', '.join(members)}.")
     else:
-        out.print("No members are known here, so the patterns were not compared with their assets.")
-        out.print("Name their cards (--card FILE), or the node directory of a member (--home DIR).")
+        out.print(
+            "The policy's patterns were not checked against members' assets, because no members are known."
+        )
+        out.print(
+            "To check them, pass the members' cards (--card FILE) or a member's node directory (--home DIR)."
+        )
     if compared is None:
         return
-    whose = f"assets of {compared['member']}" if compared["member"] else "assets of any member"
-    out.print(f"{counted(compared['tables'], 'table')} of the dbt project were compared, as {whose}.")
+    whose = (
+        f"assets that belong to {compared['member']}"
+        if compared["member"]
+        else "assets that could belong to any member"
+    )
+    out.print(f"Compared {counted(compared['tables'], 'table')} from the dbt project, treated as {whose}.")
     if others := compared["other_patterns"]:
         listed = first_of(others)
-        out.print(f"These patterns match nothing in it: {listed}. They are for other assets, or out of date.")
+        out.print(
+            f"These patterns match nothing in the dbt project: {listed}. They either refer to other assets"
+            " or are stale."
+        )
 
 
 @command(
@@ -389,41 +426,49 @@ def publish(
         list[Path] | None,
         argument(
             "POLICY...",
-            "Only write a draft, with all these policy files. A policy that you leave out is dropped.",
+            "Write a draft from these policy files instead of publishing. List every policy, because any"
+            " that you omit is removed.",
         ),
     ] = None,
     policy: Annotated[
         list[Path] | None,
-        option("FILE", "A policy file to publish instead of the project's. May be repeated."),
+        option("FILE", "A policy file to publish instead of the project's policy. May be repeated."),
     ] = None,
-    yes: Annotated[bool, flag("--yes", "Do not ask, even if an asset loses a protection.")] = False,
+    yes: Annotated[
+        bool, flag("--yes", "Skip the confirmation prompt, even if an asset would lose a protection.")
+    ] = False,
     taxonomy_file: Annotated[Path | None, option("FILE", "A new taxonomy file.", "--taxonomy")] = None,
     card: MembersOption = None,
     out: Annotated[
-        Path | None, option("FILE", "The file for the draft. Default: next.toml.", "--out")
+        Path | None, option("FILE", "File to write the draft to. Defaults to next.toml.", "--out")
     ] = None,
     force: ForceOption = False,
 ) -> None:
-    """Check the project's rules, show what changes, and put them in force.
+    """Validate the project's policy, show what will change, and activate it.
 
-    The command reads comity/policy.toml, and publishes it in your organization's own coalition. Other policies stay.
-    It refuses a class that nothing else names, and asks before an asset loses a protection. With --coalition NAME it
-    reads comity/NAME/policy.toml if that exists, and sends a proposal to the partners.
+    The command reads comity/policy.toml and publishes it in your organization's own coalition, leaving other
+    policies unchanged. It rejects a class that is not referenced anywhere else, and asks for confirmation if
+    an asset would lose a protection. With --coalition NAME, it reads comity/NAME/policy.toml if that file
+    exists, and sends the change to your partners as a proposal.
 
-    With policy files as arguments it only drafts the next configuration version (epoch), into a file.
-    `comity coalition join` puts that draft in force, after any partners have signed it.
+    If you pass policy files as arguments, the command only writes a draft of the next configuration version
+    (epoch) to a file. Once any partners have signed the draft, activate it with `comity coalition join`.
     """
     if not files:
         from comity.node.cli.rules.policy_publishing import publish_project
 
         if card or force or out is not None:
             raise ConfigError(
-                "--out, --force and --card are for a draft in a file: name all policy files, too"
+                "--out, --force, and --card apply only when writing a draft to a file. To write one, pass"
+                " all policy files as arguments."
             )
         publish_project(at, policy or [], taxonomy_file, yes=yes)
         return
     if policy:
-        raise ConfigError("name policy files either with --policy, or as arguments for a draft in a file")
+        raise ConfigError(
+            "Pass policy files either with --policy (to publish them) or as arguments (to write a draft),"
+            " but not both."
+        )
     _write_draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
 
 
@@ -431,28 +476,39 @@ def publish(
 def review(
     at: SigningOptions,
     policy: Annotated[
-        Path | None, option("FILE", "The policy file to edit instead of the project's.")
+        Path | None, option("FILE", "A policy file to edit instead of the project's policy.")
     ] = None,
     check: Annotated[
-        bool, flag("--check", "Only list, and end with status 1 if something is undecided or unclassified.")
+        bool,
+        flag(
+            "--check",
+            "Report without making changes. Exits with status 1 if anything is undecided or unclassified.",
+        ),
     ] = False,
     yes: Annotated[
-        bool, flag("--yes", "Accept all proposals, close the policy, and publish without asking.")
+        bool,
+        flag(
+            "--yes",
+            "Accept all suggestions, make the policy closed (deny by default), and publish without"
+            " prompting.",
+        ),
     ] = False,
 ) -> None:
-    """Decide which columns of each export may leave, write that into the policy, and publish it.
+    """Choose which columns each export may contain, then update and publish the policy.
 
-    The command shows each undecided column with its sources, the shape of its values and a proposal. It asks once for
-    each export, and about assets that look like exports and have no entry. It knows an export's columns after a run,
-    also a stopped one or one in audit mode. With partners, it sends a proposal.
+    The command shows each undecided column with its sources, a summary of its values, and a suggested action.
+    It prompts once per export, and also asks about assets that look like exports but have no policy entry. An
+    export's columns are known only after it has run, but a run that was stopped or ran in audit mode is
+    enough. In a coalition with partners, the change is sent to them as a proposal.
 
-    It also lists shadowed exports and unclassified assets. An unclassified asset has personal columns, has no
-    downstream reader, and matches only `internal` wildcards. --yes does not classify these assets for you.
+    The command also lists unclassified assets, and exports that are shadowed by an earlier policy entry. An
+    asset is unclassified if it has personal columns, has no downstream readers, and matches only `internal`
+    wildcard entries. --yes does not classify these assets for you.
     """
     from comity.node.cli.rules.policy_review import review_project
 
     if check and yes:
-        raise ConfigError("--check only lists, and cannot be combined with --yes")
+        raise ConfigError("--check makes no changes, so it cannot be used with --yes.")
     review_project(at, policy, check=check, yes=yes)
 
 
@@ -488,8 +544,8 @@ def _write_draft(
     changes = changes_of(file)
     before, number = held.epochs[-1], len(held.epochs)
     if not changes:
-        same = f"these are the policies of epoch {number - 1}, which is in force"
-        raise ConfigError(f"nothing was drafted, because nothing would change: {same}")
+        same = f"these policies are already active in epoch {number - 1}"
+        raise ConfigError(f"No draft was written, because {same}.")
     assets = known_assets(at)
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or (), at.coalition)),
@@ -520,7 +576,7 @@ def _write_draft(
         say_warnings(console, rows)
         say_changes(console, changes, number - 1)
         say_outdated(console, value["outdated"], number, has_partners=len(held.in_force) > 1)
-        console.print(f"Drafted epoch {number} with {', '.join(value['policies'])} in {out}.")
+        console.print(f"Wrote a draft of epoch {number} to {out}. Policies: {', '.join(value['policies'])}.")
         say_next(console, hand, standing | {"file": str(out)})
 
     show(value, at.as_json, say)

@@ -57,19 +57,26 @@ def say_outdated(
 ) -> None:
     """Print what to do about assets that exist when the next epoch is in force."""
     withholding = "the new rules withhold or change" if in_force else "this draft withholds"
-    when = "" if in_force else f" when epoch {epoch} is in force"
+    when = "" if in_force else f" once epoch {epoch} is active"
     if outdated is None:
-        out.print(f"The node does not answer, so nobody looked for assets with columns that {withholding}.")
+        out.print(
+            f"The node is not responding, so existing assets were not checked for columns that {withholding}."
+        )
         return
     for asset in outdated:
         if asset["columns"]:
-            out.print(f"{asset['asset']} holds columns that {withholding}: {', '.join(asset['columns'])}")
-            copies = " Until then, any copies at partners have them, too." if has_partners else ""
-            out.print(f"  Materialize it again{when}.{copies}")
+            out.print(f"{asset['asset']} contains columns that {withholding}: {', '.join(asset['columns'])}")
+            copies = (
+                " Until then, any copies that partners have also contain these columns."
+                if has_partners
+                else ""
+            )
+            out.print(f"  Rematerialize the asset{when}.{copies}")
         if asset["members"]:
             out.print(
-                f"{asset['asset']} was copied for {', '.join(asset['members'])}, and this draft does not allow that."
+                f"{asset['asset']} was copied to {', '.join(asset['members'])}, which this draft does not"
+                " allow."
             )
             out.print(f"  Remove the copy{when}.")
     if outdated:
-        out.print("`comity node doctor` then lists the remaining tasks.")
+        out.print("Afterward, run `comity node doctor` to list any remaining tasks.")

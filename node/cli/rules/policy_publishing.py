@@ -66,7 +66,10 @@ class AssetChange:
     lost: list[str]
 
     def describe_loss(self) -> str:
-        return f"{self.asset} loses a protection: Comity will no longer {', and no longer '.join(self.lost)}"
+        return (
+            f"{self.asset} will lose a protection: Comity will no longer"
+            f" {', and will no longer '.join(self.lost)}"
+        )
 
 
 def publish_project(
@@ -95,7 +98,7 @@ def publish_project(
             effects += _protection_changes(before.get(source.name), source, assets, held.in_force)
             if source.name in before:
                 doubts += (
-                    f"The rule {rule} may permit steps or columns that {source.name} has refused so far"
+                    f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
                     for rule in Comparison(before[source.name], source.policy).wider_permits()
                 )
         author = hand.organization(at.organization_key, held.coalition)
@@ -115,7 +118,7 @@ def publish_project(
         value["epoch"] = epoch - 1
         if not at.as_json:
             say_warnings(Console(), value["warnings"])
-        show_lines(value, at.as_json, "These rules are in force already.")
+        show_lines(value, at.as_json, "These rules are already active.")
         return
     doubts += newly_shared(hand, draft)
     doubts += (change.describe_loss() for change in effects if change.lost)
@@ -149,7 +152,8 @@ def in_coalition(at: SigningOptions) -> SigningOptions:
     if len(own) != 1:
         at.hand().config()
         raise ConfigError(
-            "this node has no single coalition of its own: name the coalition with --coalition NAME"
+            "This node does not have exactly one coalition of its own. Specify a coalition with --coalition"
+            " NAME."
         )
     return replace(at, coalition=own[0])
 
@@ -163,11 +167,17 @@ def project_files(hand: Hand, held: CoalitionFile) -> tuple[list[Path], list[str
     path = folder / POLICY_FILE
     if not path.is_file():
         raise ConfigError(
-            f"there is no {path}: run the command in your project, or name a file with --policy"
+            f"{path} was not found. Run the command from your project directory, or specify a file with"
+            " --policy."
         )
     if len(held.in_force) > 1 and _own_coalitions(hand):
-        cure = f"Get theirs from its author, keep it in {folder}/{held.name}/{POLICY_FILE}, or name it with --policy"
-        return [path], [f"The partners would get {path}, which may be for your own coalition. {cure}"]
+        cure = (
+            "Get this coalition's policy from its author, and either save it as"
+            f" {folder}/{held.name}/{POLICY_FILE} or pass it with --policy"
+        )
+        return [path], [
+            (f"Your partners would receive {path}, which may be your organization's internal policy. {cure}")
+        ]
     return [path], []
 
 
@@ -217,11 +227,11 @@ def _confirm(at: SigningOptions, doubts: Sequence[str], *, yes: bool) -> None:
         return
     if not yes and not at.can_ask:
         sentences = (doubt if doubt.endswith(("?", ".")) else f"{doubt}." for doubt in doubts[:FORESEEN_MAX])
-        raise ConfigError(f"nothing was published. {' '.join(sentences)} If you mean that, add --yes")
+        raise ConfigError(f"Nothing was published. {' '.join(sentences)} To publish anyway, add --yes.")
     if not at.as_json:
         Console().print(*doubts)
     if not yes:
-        require_yes("Publish all the same?")
+        require_yes("Publish anyway?")
 
 
 def _put_in_force_or_propose(hand: Hand, draft: CoalitionFile, signed: CoalitionFile) -> dict[str, Any]:
@@ -236,7 +246,7 @@ def _put_in_force_or_propose(hand: Hand, draft: CoalitionFile, signed: Coalition
         note_drafted(hand.home, hand.config().member, draft, path)
         write_coalition(path, signed)
         if problem := join_coalition(hand, path, None).problem:
-            raise ConfigError(f"the running node did not take the new rules: {problem}. Restart the node")
+            raise ConfigError(f"The running node did not load the new rules and must be restarted: {problem}")
     return {}
 
 
@@ -251,11 +261,11 @@ def _say_changes(
     for change in effects:
         out.print(
             change.asset,
-            *(f"  now: {text}" for text in change.gained),
-            *(f"  no longer: {text}" for text in change.lost),
+            *(f"  added: {text}" for text in change.gained),
+            *(f"  removed: {text}" for text in change.lost),
         )
     if staying:
-        out.print(f"These policies stay as they are: {', '.join(staying)}.")
+        out.print(f"These policies are unchanged: {', '.join(staying)}.")
 
 
 def _is_told_by_assets(change: dict[str, Any]) -> bool:
@@ -270,10 +280,16 @@ def _say_published(out: Console, value: dict[str, Any], *, has_partners: bool) -
     )
     if value["in_force"]:
         out.print(
-            f"The rules are in force in {value['coalition']}, as configuration version {value['epoch']}."
+            f"The rules are now active in {value['coalition']}, as configuration version {value['epoch']}."
         )
-        out.print("Existing data stay as they are, until you materialize them again.")
-        out.print("Comity's stores also keep earlier versions, so send a table's file, and never its folder.")
+        out.print("Existing data does not change until you rematerialize it.")
+        out.print(
+            "Comity's stores also retain earlier versions. When you share a table, send only its file,"
+            " never the whole directory."
+        )
     else:
-        out.print(f"Proposed to {value['coalition']}. Yet to sign: {', '.join(value['missing'])}.")
-        out.print("They find it with: comity coalition proposals")
+        out.print(
+            f"Proposed the change to {value['coalition']}. Waiting for signatures from:"
+            f" {', '.join(value['missing'])}."
+        )
+        out.print("They can see the proposal by running:", "  comity coalition proposals")

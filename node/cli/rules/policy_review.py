@@ -56,8 +56,10 @@ _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
 _DECIDING: Final = ("withhold", "drop", "mask", "pseudonymize", "generalize", "keep_personal", "plain")
 """The lines that decide on a column even if it is personal."""
 _LINES_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
-_UNRUN: Final = "run the export once, to show its values"
-_QUESTION: Final = f"Enter accepts. Or type {', '.join(_DECISIONS)} with some columns, or skip"
+_UNRUN: Final = "run the export once so that its values can be inspected"
+_QUESTION: Final = (
+    f"Press Enter to accept, type an action ({', '.join(_DECISIONS)}) followed by column names, or type skip"
+)
 
 
 @dataclass(slots=True)
@@ -121,7 +123,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
     if not yes:
         _prompt_for_classes(out, exports, policy)
         exports = _drop_classified(exports, policy)
-    closing = "Close the policy, so that an export without `keep` stores nothing?"
+    closing = "Make the policy closed, so that an export without a `keep` allowlist stores nothing?"
     if not source.policy.closed and (yes or typer.confirm(closing, default=True)):
         policy.close(OUTGOING)
     if not at.as_json:
@@ -130,7 +132,7 @@ def review_project(at: SigningOptions, named: Path | None, *, check: bool, yes: 
         write_missing(path.parent, {file.name: text for file, text in updated.items()})
     _write(path, policy.document.text, "" if updated else source.lines.document.text)
     if updated and not at.as_json:
-        out.print(f"{path} has the rules in force in {held.name}, and your decisions.")
+        out.print(f"{path} now contains the active rules for {held.name}, plus your decisions.")
     # The answers cover only the lines of this review. Other edits of the file get the usual question.
     was_in_force = any(has_effect_of(source, other) for other in policies_of(held, held.epochs[-1]).values())
     publish_project(at, [path], None, yes=yes or was_in_force)
@@ -150,7 +152,10 @@ def _drop_classified(exports: Exports, policy: PolicyText) -> Exports:
 
 def _describe_unclassified(asset: str, columns: list[str]) -> str:
     name = AssetName.of_id(asset).written_path
-    return f"{name} is unclassified: its step handles personal columns ({first_of(columns)}), and nothing reads it."
+    return (
+        f"{name} is unclassified: its step handles personal columns ({first_of(columns)}), and it has no"
+        " downstream readers."
+    )
 
 
 def _prompt_for_classes(out: Console, exports: Exports, policy: PolicyText) -> None:
@@ -158,12 +163,12 @@ def _prompt_for_classes(out: Console, exports: Exports, policy: PolicyText) -> N
         out.print("", _describe_unclassified(asset, columns))
         answer = ""
         while answer not in (OUTGOING, "internal", "skip"):
-            question = f"Type {OUTGOING} if it is an export, internal if it is not, or skip"
+            question = f"Type {OUTGOING} if the asset is an export, internal if it is not, or skip"
             answer = str(typer.prompt(question, default="skip")).strip()
         if answer != "skip":
             policy.place(asset, answer)
         if answer == OUTGOING:
-            out.print(f"To allowlist its columns, run it once, and then: {exports.review}")
+            out.print(f"To allowlist its columns, run the asset once and then run: {exports.review}")
 
 
 def _policy_path(hand: Hand, held: CoalitionFile) -> Path:
@@ -200,15 +205,18 @@ def _propose_as_decided(reviews: list[_Review], decided: ExportState, coalition:
         if state == UNDECIDED:
             continue
         if state == "withheld":
-            column.decision, column.reason = "withhold", f"as in {coalition}"
+            column.decision, column.reason = "withhold", f"same as in {coalition}"
         elif state == "kept" and not column.is_personal:
-            column.decision, column.reason = "keep", f"as in {coalition}"
+            column.decision, column.reason = "keep", f"same as in {coalition}"
         elif state == "replaced":
-            column.decision, column.reason = "mask", f"it leaves empty, and {coalition} replaces it, too"
+            column.decision, column.reason = (
+                "mask",
+                f"exported with empty values; {coalition} also replaces its values",
+            )
         else:
             column.decision, column.reason = (
                 "withhold",
-                f"to do as in {coalition}, type: {_LINES_BY_STATE[state]} {word(column.name)}",
+                f"to match {coalition}, type: {_LINES_BY_STATE[state]} {word(column.name)}",
             )
 
 
@@ -217,9 +225,11 @@ def _say_unpublished(out: Console, reviews: list[_Review], *, has_partners: bool
     names = [review.name for review in decided if review.export.is_undecided]
     if not names:
         return
-    out.print(f"The file decides on {first_of(names)}, but these lines are not in force yet.")
+    out.print(f"The policy file contains decisions for {first_of(names)}, but they are not active yet.")
     if has_partners:
-        out.print("  If you have proposed them, see who still has to sign: comity coalition proposals")
+        out.print(
+            "  If you have already proposed them, check who still needs to sign: comity coalition proposals"
+        )
     out.print("  To publish them, run: comity policy publish")
 
 
@@ -235,7 +245,10 @@ def _undecided_in(elsewhere: list[tuple[CoalitionFile, ExportState]]) -> dict[st
 def _say_elsewhere(out: Console, undecided: dict[str, list[str]]) -> None:
     for name, assets in undecided.items():
         review = f"{REVIEW} --coalition {word(name)}"
-        out.print(f"The rules of {name} have not decided on all columns of {first_of(assets)}. Run: {review}")
+        out.print(
+            f"The policy for {name} has undecided columns in {first_of(assets)}. To review them, run:",
+            f"  {review}",
+        )
 
 
 def _review_of(export: ExportState, policy: PolicyText) -> _Review:
@@ -278,7 +291,7 @@ def _review_of(export: ExportState, policy: PolicyText) -> _Review:
 
 def _values_in_words(column: ExportColumn) -> str:
     if column.has_stopped:
-        return "personal values, which stopped the last run"
+        return "contains personal data, which stopped the last run"
     return column.shape.in_words() if column.shape else "not seen"
 
 
@@ -311,7 +324,7 @@ def _list(
         _say_elsewhere(out, elsewhere)
         if undecided and not check:
             out.print(
-                "Nothing was changed. Run the command at a terminal, or accept all proposals with --yes."
+                "No changes were made. Run the command in a terminal, or use --yes to accept all suggestions."
             )
 
     value = {
@@ -330,25 +343,30 @@ def _list(
 def _say_review(out: Console, review: _Review) -> None:
     out.print("", review.name)
     if review.lacks_entry:
-        out.print(f"It seems to leave the organization ({review.export.sign}), and has no entry of its own.")
+        out.print(
+            f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
+        )
     rows = (
         (column.name, first_of(column.sources) or "-", column.values, f"{column.decision}: {column.reason}")
         for column in review.columns
     )
     unknown = (
-        "It returns no table." if review.export.is_unseen else "No run has shown its columns. Run it once."
+        "The step does not return a table."
+        if review.export.is_unseen
+        else "The asset's columns are not known yet. Run it once first."
     )
-    table(out, ("COLUMN", "SOURCES", "VALUES", "PROPOSAL"), rows, unknown)
+    table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, unknown)
 
 
 def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
     for review in (review for review in reviews if review.export.own_writes):
         out.print(
-            f"{review.name} seems to write or upload data itself: {first_of(review.export.own_writes)}."
+            f"{review.name} appears to write or upload data directly: {first_of(review.export.own_writes)}."
         )
     for review in (review for review in reviews if review.is_fully_withheld):
         out.print(
-            f"{review.name} will fail, because the policy withholds all of its columns. {ALL_WITHHELD_FIX}."
+            f"{review.name} will fail, because the policy withholds all of its columns."
+            f" {ALL_WITHHELD_FIX.removesuffix('.')}."
         )
     for asset, columns in exports.unclassified.items():
         out.print(_describe_unclassified(asset, columns))
@@ -360,26 +378,30 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
         if asset in exports.unclassified:
             continue
         what = f"{assets_as_written(asset)} has personal columns ({first_of(columns)}), and no governed step reads it"
-        out.print(f'{what}. If others get it, write data_class = "{OUTGOING}" in its entry.')
+        out.print(
+            f'{what}. If it is sent outside your organization, set data_class = "{OUTGOING}" in its entry.'
+        )
     if exports.inactive:
         names = first_of([AssetName.of_id(asset).written_path for asset in exports.inactive])
         out.print(
-            f"Skipped as deleted or renamed (entry removed or retired): {names}. To export one again, give it an"
-            f' entry with data_class = "{OUTGOING}".'
+            "Skipped these assets as deleted or renamed, because their entries were removed or retired:"
+            f' {names}. To export one again, add an entry for it with data_class = "{OUTGOING}".'
         )
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided or exports.unclassified:
         out.print(
-            "If an undecided or unclassified asset no longer exists, give it an exact entry above the wildcards with"
-            f' only data_class = "{RETIRED}" and keep = [], and publish the policy.'
+            "If an undecided or unclassified asset no longer exists, add an exact entry for it above the"
+            f' wildcard entries, containing only data_class = "{RETIRED}" and keep = []. Then publish the'
+            " policy."
         )
     if undecided:
-        out.print(f"Undecided: {first_of(undecided)}. No undecided column leaves in a closed export.")
+        out.print(f"Undecided: {first_of(undecided)}. A closed export omits undecided columns.")
     elif not any(review.export.columns or review.export.is_unseen for review in reviews):
-        out.print("No export has run yet. Run your pipeline once, and repeat this command.")
+        out.print("No exports have run yet. Run your pipeline once, then rerun this command.")
     else:
         out.print(
-            "All columns of the exports that have run are decided. A run warns if another asset seems to send data."
+            "There are no undecided columns in the exports that have run. Future runs will warn you if"
+            " another asset appears to export data."
         )
 
 
@@ -389,7 +411,7 @@ def _decide(out: Console | None, review: _Review, policy: PolicyText, *, yes: bo
     if out is not None:
         _say_review(out, review)
     if review.lacks_entry:
-        leaves = yes or typer.confirm(f"Does {review.name} leave the organization?", default=True)
+        leaves = yes or typer.confirm(f"Is {review.name} sent outside your organization?", default=True)
         policy.place(
             review.export.asset,
             next(iter(policy.document.values.get("closed", ())), OUTGOING) if leaves else "internal",
@@ -425,18 +447,27 @@ def _change(review: _Review, answer: str) -> str:
     try:
         decision, *words = shlex.split(answer)
     except ValueError:
-        return "A quotation mark is not closed."
+        return "Missing closing quotation mark."
     names, known = [typed.removesuffix(",") for typed in words], [column.name for column in review.columns]
     if decision not in _DECISIONS or not names:
-        return 'Write a decision and its columns, as in: keep ward "Length of stay"'
+        return 'Type an action followed by column names, for example: keep ward "Length of stay"'
     if unknown := [name for name in names if not names_among([name], known)]:
-        return f"No undecided column is called {first_of(unknown)}. To change a decided one, edit the policy file."
+        return (
+            f"There is no undecided column named {first_of(unknown)}. To change an earlier decision, edit"
+            " the policy file."
+        )
     chosen = [column for column in review.columns if names_among([column.name], names)]
     personal = [column.name for column in chosen if column.is_personal]
     if decision == "keep" and personal:
-        return f"The class personal would stop {first_of(personal)}. Choose mask, keep_personal or plain."
+        return (
+            f"Cannot use keep for columns classified as personal: {first_of(personal)}. Choose mask,"
+            " keep_personal, or plain instead."
+        )
     for column in chosen:
-        column.decision, column.reason = decision, "it leaves empty" if decision == "mask" else "your choice"
+        column.decision, column.reason = (
+            decision,
+            "exported with empty values" if decision == "mask" else "your choice",
+        )
     return ""
 
 

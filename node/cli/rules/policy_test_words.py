@@ -63,12 +63,13 @@ def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
         for difference in trial["differences"]
     ]
     if rows:
-        table(out, ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"), rows, "")
+        table(out, ("ASSET", "ORIGINAL", "WITH DRAFT", "COLUMNS", "DECISIONS", "LATEST", "REASON"), rows, "")
     for group in trial["unjudged"]:
         count = counted(len(group["decisions"]), "decision")
-        out.print(f"{count} cannot be judged again: {group['message'] or group['code']} [{group['code']}]")
+        out.print(f"{count} could not be re-evaluated: {group['message'] or group['code']} [{group['code']}]")
     out.print(
-        f"{counted(trial['judged'], 'past decision')} judged again: {trial['others']} would have been different."
+        f"Re-evaluated {counted(trial['judged'], 'past decision')}: {trial['others']} would have been"
+        " different."
     )
 
 
@@ -80,7 +81,7 @@ def _columns(difference: dict[str, Any]) -> str:
 
 def _why(difference: dict[str, Any]) -> str:
     if difference["foreseen"] == "ungoverned":
-        return "the draft does not cover it"
+        return "the draft does not cover this asset"
     causes = [with_columns(TermForm(**cause)) for cause in difference["causes"]]
-    causes += [f"no longer: {with_columns(TermForm(**cause))}" for cause in difference["causes_gone"]]
+    causes += [f"no longer applies: {with_columns(TermForm(**cause))}" for cause in difference["causes_gone"]]
     return "; ".join(causes)

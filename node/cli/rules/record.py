@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
     from comity.protocol.writing.envelope import SignedRecord
 
-app = new_app("record", "Submit and show signed records.")
+app = new_app("record", "Submit and inspect signed records.")
 
 
 def deliver(
@@ -33,19 +33,21 @@ def deliver(
         done,
         as_json,
         f"{sentence} Record {signed.id.hex()}",
-        f"  written to {out}" if out is not None else "  published: every member learns of it",
+        f"  written to {out}" if out is not None else "  published to all members",
     )
 
 
 @command(app, "submit", "comity record submit approval.bin")
 def submit(
     at: CommonOptions,
-    file: Annotated[Path, argument("FILE", "The file of a signed record, as --out writes it.")],
+    file: Annotated[
+        Path, argument("FILE", "A signed record file, as written by another command's --out option.")
+    ],
 ) -> None:
-    """Submit a signed record to the local node, which sends it to the members concerned."""
+    """Submit a signed record to the local node, which forwards it to the relevant members."""
     hand = at.hand()
     done = hand.deliver(hand.record(str(file)), None)
-    show_lines(done, at.as_json, f"The node has taken {done['kind']} {done['record']}.")
+    show_lines(done, at.as_json, f"The node accepted {done['kind']} {done['record']}.")
 
 
 @command(app, "show", "comity record show RECORD", "comity record show credential.bin")
@@ -54,16 +56,16 @@ def show_record(
     named: Annotated[
         str,
         argument(
-            "RECORD", "The record: its file, or its id at the local node or at least the first 6 digits."
+            "RECORD",
+            "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
+            " enough).",
         ),
     ],
-    out: Annotated[
-        Path | None, option("FILE", "Write the bytes of the record to this file, too.", "--out")
-    ] = None,
+    out: Annotated[Path | None, option("FILE", "Also write the raw record to this file.", "--out")] = None,
 ) -> None:
-    """Show any record: header, body and signatures, as they were signed.
+    """Show a record's header, body, and signatures exactly as they were signed.
 
-    A record from a file is not verified.
+    Records that are read from a file are not verified.
     """
     from comity.node.signing.hand import write_record
     from comity.node.signing.publications import described

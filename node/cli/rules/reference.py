@@ -15,7 +15,25 @@ from comity.protocol.errors import ConfigError
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
 """As in `protocol/deciding/evidence.py`, which `comity --help` does not import."""
 
-app = new_app("reference", "Publish reference values: the code, packages and machines that you trust.")
+app = new_app(
+    "reference", "Publish reference values that identify the code, packages, and machines you trust."
+)
+
+RootOption = Annotated[
+    list[Path] | None,
+    option(
+        "FILE",
+        "A root certificate to trust in addition to those of AMD, Intel, and AWS, such as a TPM"
+        " manufacturer's root.",
+    ),
+]
+ImageOption = Annotated[
+    list[str] | None,
+    option(
+        "DIGEST",
+        "Digest of a container image that must be recorded in a measurement register on these platforms.",
+    ),
+]
 
 
 @command(
@@ -29,34 +47,32 @@ app = new_app("reference", "Publish reference values: the code, packages and mac
 def publish_reference(
     at: SigningOptions,
     distributions: Annotated[
-        list[str] | None, option("HEX", "A digest of installed distributions. May be repeated.")
+        list[str] | None, option("HEX", "Digest of a set of installed Python packages. May be repeated.")
     ] = None,
     code: Annotated[
-        list[str] | None, option("HEX", "A digest of a code location's files. May be repeated.")
+        list[str] | None, option("HEX", "Digest of a code location's files. May be repeated.")
     ] = None,
-    lock: Annotated[list[str] | None, option("HEX", "The digest of a lock file; without it, any.")] = None,
+    lock: Annotated[
+        list[str] | None, option("HEX", "Digest of a lock file. If omitted, any lock file is accepted.")
+    ] = None,
     from_intent: Annotated[
         str,
-        option("INTENT", "Take software, platform and firmware from this intent's evidence."),
+        option("INTENT", "Copy the software, platform, and firmware values from this intent's evidence."),
     ] = "",
-    kind: Annotated[Hardware | None, flag("--type", "The kind of these machines.")] = None,
-    platform: Annotated[list[str] | None, option("HEX", "A digest of a machine's boot.")] = None,
-    firmware: Annotated[list[str] | None, option("NAME:N.N", "The lowest firmware.")] = None,
-    image: Annotated[
-        list[str] | None,
-        option("DIGEST", "A container image that has to be in a register of these platforms."),
+    kind: Annotated[
+        Hardware | None, flag("--type", "Type of attestation hardware that the machines use.")
     ] = None,
-    root: Annotated[
-        list[Path] | None,
-        option("FILE", "A root to trust beside those of AMD, Intel and AWS: a TPM maker's."),
-    ] = None,
+    platform: Annotated[list[str] | None, option("HEX", "Digest of a machine's boot measurements.")] = None,
+    firmware: Annotated[list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version.")] = None,
+    image: ImageOption = None,
+    root: RootOption = None,
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
-    """Publish the measurements of code, packages and machines that this organization trusts.
+    """Publish measurements of the code, packages, and machines that your organization trusts.
 
-    They count only if the coalition names the organization as a publisher. A newer record does not withdraw an older
-    one: each is valid until its own end.
+    These reference values take effect only if the coalition lists your organization as a publisher.
+    Publishing a new record does not withdraw older ones. Each remains valid until it expires.
     """
     from comity.node.signing.reference_values import (
         Machines,
@@ -75,9 +91,12 @@ def publish_reference(
             kind, platforms = measured["type"], [*platforms, machine["platform"]]
             firmware = firmware or list(filter(None, [machine["firmware"]]))
         elif measured["type"] != "software":
-            warnings.append(f"the platform is not taken over: `comity why {from_intent}` says why")
+            warnings.append(
+                "The platform was not copied from the intent's evidence. To see why, run `comity why"
+                f" {from_intent}`."
+            )
     if kind is None and (platforms or firmware or image or root):
-        raise ConfigError("--platform, --firmware, --image and --root need --type, such as --type tpm2")
+        raise ConfigError("--platform, --firmware, --image, and --root require --type, such as --type tpm2.")
     machines = (
         Machines(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
     )
@@ -88,47 +107,62 @@ def publish_reference(
     counts = {
         "code measurement": len(files),
         f"{kind} platform": len(platforms),
-        "root file": len(root or ()),
+        "root certificate file": len(root or ()),
     }
-    sentence = (
-        f"{author.member} recognises {' and '.join(counted(n, what) for what, n in counts.items() if n)}."
-    )
+    sentence = f"{author.member} trusts {' and '.join(counted(n, what) for what, n in counts.items() if n)}."
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
 @command(app, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
 def endorse(
     at: SigningOptions,
-    file: Annotated[Path, argument("FILE", "Certificates, a revocation list, or collateral of Intel.")],
-    kind: Annotated[Hardware, flag("--type", "The kind of evidence that the file is for.")],
+    file: Annotated[
+        Path, argument("FILE", "A file containing certificates, a revocation list, or Intel collateral.")
+    ],
+    kind: Annotated[Hardware, flag("--type", "Type of evidence that the file applies to.")],
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
-    """Publish a file of a hardware maker, so that every member can check evidence without a network.
+    """Publish a hardware vendor's endorsement file so that members can verify evidence offline.
 
-    The maker's signature counts, not yours. A request relies on 16 files by its own organization and by the
-    publishers: those that its evidence needs, and then the newest.
+    The file is trusted because of the vendor's signature, not yours. A request can use up to 16 such files,
+    published by the requesting organization or by the coalition's publishers. Files that its evidence
+    requires are selected first, followed by the most recent ones.
     """
     from comity.node.signing.reference_values import endorsement_record
 
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())
     signed = endorsement_record(author, kind, file, days)
-    deliver(hand, signed, out, f"{author.member} passes on a file for {kind} evidence.", as_json=at.as_json)
+    deliver(
+        hand,
+        signed,
+        out,
+        f"{author.member} provides an endorsement file for {kind} evidence.",
+        as_json=at.as_json,
+    )
 
 
 @command(app, "withdraw", "comity reference withdraw RECORD")
 def withdraw_reference(
     at: SigningOptions,
     named: Annotated[
-        str, argument("RECORD", "Its file, or its id at the local node or at least the first 6 digits.")
+        str,
+        argument(
+            "RECORD",
+            "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
+            " enough).",
+        ),
     ],
     out: OutOption = None,
 ) -> None:
-    """Withdraw reference values or an endorsement with the organization's key. Decisions that used them stay valid."""
+    """Withdraw reference values or an endorsement, signing with your organization's key.
+
+    Past decisions that relied on the record remain valid.
+    """
     from comity.node.signing.credentials import sign_revocation
 
     hand, kinds = at.hand().holding(named), ("reference_values", "endorsement")
     signed = sign_revocation(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
-    sentence = f"{signed.header.member} withdraws {short(signed.header.subject[0].hex())}."
+    sentence = f"{signed.header.member} withdrew {short(signed.header.subject[0].hex())}."
     deliver(hand, signed, out, sentence, as_json=at.as_json)

@@ -33,13 +33,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from comity.attestation.authority.authoring import Author
-    from comity.node.client.forms import TermForm
     from comity.node.client.governance_answers import ReleaseEntry
     from comity.node.client.governance_forms import ReleaseAnswer
     from comity.node.signing.hand import Hand
     from comity.protocol.writing.envelope import SignedRecord
 
-app = new_app("release", "Agree to share an asset: partners then get copies of it.")
+app = new_app(
+    "release", "Approve, decline, and inspect releases, which allow partners to receive copies of an asset."
+)
 
 VERSION_DAYS: Final = 7
 """Days for which the approval of one version holds by default, as in the page. The copy follows within a minute."""
@@ -51,32 +52,42 @@ DaysOption = Annotated[
     number(
         1,
         3_650,
-        f"Days for which it holds. Without it, {ASSET_DAYS}, or {VERSION_DAYS} for one version.",
+        f"Number of days until the approval expires. Defaults to {ASSET_DAYS}, or {VERSION_DAYS} for a"
+        " single version.",
         "--days",
     ),
 ]
 KeyOption = Annotated[
     Path | None,
     option(
-        "FILE", "Your own private key, to agree as a person. Without it, the organization agrees.", "--key"
+        "FILE",
+        "Your private key, to sign as an individual. If omitted, the command signs on behalf of the"
+        " organization.",
+        "--key",
     ),
 ]
 CredentialOption = Annotated[
-    str, option("CREDENTIAL", "With --key: the credential to act under, as a file or an id.", "--credential")
+    str, option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
 ]
 VersionOption = Annotated[
     str,
     option(
         "ID",
-        "With each_version: the version, or the beginning of its id. Nothing is asked then.",
+        "For releases with each_version: the version's ID, or a prefix of it. Skips the confirmation prompt.",
         "--version",
     ),
 ]
 PartitionOption = Annotated[
     str | None,
-    option("KEY", "With each_version: one partition. Without it, all partitions that wait.", "--partition"),
+    option(
+        "KEY",
+        "For releases with each_version: the partition to act on. Defaults to all waiting partitions.",
+        "--partition",
+    ),
 ]
-YesOption = Annotated[bool, flag("--yes", "With each_version: sign for the newest versions without asking.")]
+YesOption = Annotated[
+    bool, flag("--yes", "For releases with each_version: sign for the latest versions without prompting.")
+]
 
 
 @command(
@@ -91,14 +102,17 @@ def approve(
     asset: Annotated[
         str,
         argument(
-            "ASSET", "The asset. Name another member's asset with its member, as in institute.example/pooled."
+            "ASSET",
+            "Asset to release. Prefix another member's asset with its member name, as in"
+            " institute.example/pooled.",
         ),
     ],
     to: Annotated[
         str,
         option(
             "MEMBER",
-            "The member that may get copies, or '*' for all that policy allows. A waiting version has its own.",
+            "Member that may receive copies, or '*' for every member that the policy allows. For a version"
+            " that is awaiting approval, defaults to the recipients it is waiting for.",
         ),
     ] = "",
     key: KeyOption = None,
@@ -109,15 +123,17 @@ def approve(
     partition: PartitionOption = None,
     yes: YesOption = False,
 ) -> None:
-    """Agree that a member gets copies of an asset's existing and later versions, until the agreement ends.
+    """Allow a member to receive copies of an asset's existing and future versions.
 
-    Somebody with a class of authority that the policy's releases ask for agrees with their own key. An organization
-    that owns a part of the data agrees with its own key. Existing copies stay when the agreement ends.
+    If a release in the policy requires approval from an authority class, someone in that class approves with
+    their own key. An organization that owns part of the data approves with its organization key. The approval
+    lasts until it expires or is withdrawn, and existing copies are not removed afterward.
 
-    If the release has each_version, a person of the writer's organization approves one version: by default the newest
-    that waits, of each partition. The command shows the versions before it signs. `comity release show` has the rows.
+    If the release sets each_version, a person in the writer's organization must approve each version
+    separately. By default, the command selects the latest waiting version of each partition, and lists those
+    versions before signing. To inspect the rows first, use `comity release show`.
 
-    If the agreement changes nothing for the newest version, the command says why, and ends with status 1.
+    If the approval has no effect on the latest version, the command explains why and exits with status 1.
     """
     from comity.attestation.machines.releasing import version_agreement
     from comity.node.signing.hand import now
@@ -161,26 +177,31 @@ def _agree_to_all(
     named = (name for policy in policies for release in policy.releases for name in release.recipients)
     if to not in (*members, *named, "*"):
         raise ConfigError(
-            f"--to {to or 'is missing'}: the members are {', '.join(members)}; or write '*' for all of them."
-            " The policy's `[[releases]]` must name a member of another coalition first, and '*' then covers it, too"
+            f"--to {f'{to} is not a known member' if to else 'is required'}. Specify one of"
+            f" {', '.join(members)}, or '*' for all members. To release to a member of another coalition,"
+            " first add that member to `[[releases]]` in the policy. '*' then includes that member too."
         )
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
     before = _releasable(hand, whole, to).causes if out is None else []
     done = hand.deliver(signed, out, publish=out is None)
-    lacking = _releasable(hand, whole, to).causes if out is None else []
-    problem = _why_without_effect(hand, credential, whole, lacking) if lacking and lacking == before else ""
+    after = _releasable(hand, whole, to) if out is None else None
+    lacking = after.causes if after else []
+    problem = (
+        _why_without_effect(hand, credential, whole, after) if after and lacking and lacking == before else ""
+    )
     done |= {"asset": whole, "to": to, "lacking": [need.message for need in lacking], "problem": problem}
     who = "every member" if to == "*" else to
-    lines = [f"{author.member} agrees that {who} gets copies of {whole}. Record {signed.id.hex()}"]
+    lines = [f"{author.member} approved sending copies of {whole} to {who}. Record {signed.id.hex()}"]
     if problem:
-        lines = [f"Signed {signed.id.hex()}", f"It changes nothing: {problem}."]
+        lines = [f"Signed {signed.id.hex()}", f"This record has no effect: {problem}."]
     elif to == "*":
         lines.append(
-            "  If the data cross into another coalition, that includes the members there that policy allows."
+            "  If the data is transferred to another coalition, this also covers that coalition's members,"
+            " where the policy allows."
         )
     lines += [f"  still missing: {need.message}" for need in lacking]
     if not lacking:
-        lines.append(f"  {_how_it_leaves(hand, whole, to)}, if nothing else is missing")
+        lines.append(f"  If all other requirements are met, {_how_it_leaves(hand, whole, to)}.")
     show_lines(done, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
@@ -193,10 +214,10 @@ def _how_it_leaves(hand: Hand, asset: str, to: str) -> str:
     with suppress(NodeError, ConfigError):
         shares = (share for share in share_client.shares(hand.reader()) if share.asset == asset)
         if any(to in ("*", recipient.member) for share in shares for recipient in share.recipients):
-            return "the steps of the share's recipients can fetch the asset"
+            return "the share's recipients can fetch the asset in their steps"
         if member_of(asset) == hand.config().member:
-            return "the next run that materializes or reads the asset writes the copy"
-    return "its writer may now share or publish the asset"
+            return "the copy will be written by the next run that materializes or reads the asset"
+    return "the asset's writer can now share or publish it"
 
 
 @command(
@@ -206,11 +227,13 @@ def _how_it_leaves(hand: Hand, asset: str, to: str) -> str:
 )
 def decline(
     at: SigningOptions,
-    asset: Annotated[str, argument("ASSET", "The asset.")],
+    asset: Annotated[str, argument("ASSET", "Asset whose release you are declining.")],
     reason: Annotated[
         str,
         option(
-            "TEXT", "Why, in one line. The other members can read it. Not for an answer to a pooled query."
+            "TEXT",
+            "Your reason, as a single line that other members can read. Not recorded when you decline a"
+            " pooled query response.",
         ),
     ] = "",
     key: KeyOption = None,
@@ -219,9 +242,10 @@ def decline(
     partition: PartitionOption = None,
     yes: YesOption = False,
 ) -> None:
-    """Decline the copy of a version that waits for its approval (each_version).
+    """Decline to release a version that is awaiting approval.
 
-    No approval of this version counts any more, and the store stops keeping it. Newer versions wait as before.
+    This applies to releases that set each_version. All approvals of the version become invalid, and the store
+    no longer retains it. Newer versions still wait for approval as usual.
     """
     from comity.attestation.machines.releasing import version_decline
     from comity.node.signing.asking import require_reason
@@ -233,10 +257,10 @@ def decline(
     whole = _one_asset(hand, author, asset)
     if is_answer(whole):
         if reason:
-            tell("Your reason is not recorded, because the asker would read it.")
+            tell("Your reason was not recorded, because the requester would be able to read it.")
         reason = NO_REASON
     if not reason:
-        raise typer.BadParameter("say why you decline", param_hint="--reason")
+        raise typer.BadParameter("A reason is required to decline a release.", param_hint="--reason")
     require_reason(reason)
     rows = chosen_versions(_versions(hand, whole), version, "", partition, ("waiting", "approved"))
     confirm(at, rows, "Decline these copies?", yes=yes or bool(version))
@@ -250,7 +274,10 @@ def decline(
 def _one_asset(hand: Hand, author: Author, asset: str) -> str:
     whole = whole_pattern(asset, member=author.member, domains=hand.domains())
     if "*" in whole:
-        raise ConfigError(f"{asset}: name one asset, because each asset is released by itself")
+        raise ConfigError(
+            f"{asset}: Patterns are not supported, because each asset is released separately. Specify a"
+            " single asset."
+        )
     return whole
 
 
@@ -282,21 +309,28 @@ def _deliver_each(
     from comity.node.messages.copy_causes import until_copied
 
     if not credential:
-        raise ConfigError("a person answers for a version, not the organization: give --key and --credential")
+        raise ConfigError(
+            "Individual versions must be approved or declined by a person, not by the organization. Pass"
+            " --key and --credential."
+        )
     if out is not None and len(rows) > 1:
-        raise ConfigError("--out holds one record: name the version with --version, and the member with --to")
+        raise ConfigError(
+            "--out can write only one record. Select a single version with --version and a single member"
+            " with --to."
+        )
     asset, to = rows[0]["asset"], rows[0]["to"]
     first = ReleaseForm(rows[0].get("version", ""), to)
     before = hand.bridge().releasable(first).causes
     done = [hand.deliver(next(records), out, publish=out is None)]
-    lacking = hand.bridge().releasable(first).causes
-    problem = _why_without_effect(hand, credential, asset, lacking) if lacking == before and not out else ""
+    after = hand.bridge().releasable(first)
+    lacking = after.causes
+    problem = _why_without_effect(hand, credential, asset, after) if lacking == before and not out else ""
     done += [hand.deliver(record, None) for record in (() if problem else records)]
     ids, missing = [sent["record"] for sent in done], [need.message for need in lacking if verb == "Approved"]
     subject = f"{in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{len(ids):,} copies."
     lines = [f"{verb} {subject}", *(f"  still missing: {need}" for need in missing)]
     if problem:
-        lines = [f"Signed {ids[0]}", f"It changes nothing: {problem}."]
+        lines = [f"Signed {ids[0]}", f"This record has no effect: {problem}."]
     elif verb == "Approved" and not missing:
         lines += sorted({f"  {until_copied(asset, is_shared=row.get('shared', False))}" for row in rows})
     value = done[0] | {"asset": asset, "to": to, "lacking": missing, "problem": problem}
@@ -312,33 +346,37 @@ command(app, "show", "comity release show released --key dpo.pem --credential CR
 @command(app, "withdraw", "comity release withdraw RECORD")
 def withdraw(
     at: SigningOptions,
-    named: Annotated[str, argument("RECORD", "The record that `comity release approve` named.")],
+    named: Annotated[str, argument("RECORD", "ID of the record printed by `comity release approve`.")],
     key: KeyOption = None,
     credential: CredentialOption = "",
     out: OutOption = None,
 ) -> None:
-    """Withdraw an agreement with the key that signed it. Copies that were made stay where they are."""
+    """Withdraw a release approval, using the key that signed it.
+
+    Existing copies are not removed.
+    """
     from comity.node.signing.asking import withdrawal
 
     hand = at.hand().holding(named)
     author = _author(at, hand, key, credential)
     record = hand.id_of(named, "observation")
     done = hand.deliver(withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}
-    show_lines(done, at.as_json, f"{author.member} withdraws {short(record)}.")
+    show_lines(done, at.as_json, f"{author.member} withdrew {short(record)}.")
 
 
 @command(app, "list", "comity release list", "comity release list --json", in_each=True)
 def list_releases(at: ListOptions) -> None:
-    """List the agreements to share, and the copies that wait for one.
+    """List release approvals, and the copies that are awaiting approval.
 
-    A copy waits if policy gives an asset of yours to a partner, but a class of authority or another owner of the data
-    has not agreed yet. With each_version, each version has an entry until it is copied.
+    A copy is waiting if the policy releases one of your assets to a partner, but a required authority class
+    or another owner of the data has not approved it yet. For releases that set each_version, each version is
+    listed until it has been copied.
     """
     page = page_of(at, "releases")
     show_listed(
         page,
         at,
-        ("ASSET", "TO", "STATE", "BY", "UNTIL", "RECORD"),
+        ("ASSET", "TO", "STATE", "BY", "EXPIRES", "RECORD"),
         lambda release: (
             in_words(release),
             release["to"],
@@ -352,7 +390,7 @@ def list_releases(at: ListOptions) -> None:
     single = (row for row in reversed(page.rows) if "version" in row and what_next(row))
     notes = {(row["asset"], what_next(row)): row for row in single if not at.as_json}
     for (_, note), row in notes.items():
-        Console().print(f"{in_words(row)} is {row['state']}: {note}.")
+        Console().print(f"{in_words(row)} is {row['state']}: {note.removesuffix('.')}.")
 
 
 def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
@@ -369,33 +407,40 @@ def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
         return ReleaseAnswer(allowed=False)
 
 
-def _why_without_effect(hand: Hand, credential: str, asset: str, lacking: list[TermForm]) -> str:
+def _why_without_effect(hand: Hand, credential: str, asset: str, status: ReleaseAnswer) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.hand import credential_body
 
-    classes = sorted({str(need.parameters["class"]) for need in lacking if "class" in need.parameters})
+    classes = sorted({str(need.parameters["class"]) for need in status.causes if "class" in need.parameters})
     if not classes:
-        return "the copy does not wait for this agreement"
-    wanted = f"somebody who holds {' or '.join(classes)}"
+        return "the copy is not waiting for this approval"
+    wanted = f"someone in the authority class {' or '.join(classes)}"
     if not credential:
-        return f"the organization has agreed, but {wanted} has to, with --key and --credential"
+        return (
+            f"the organization has approved, but the release requires approval from {wanted}, using --key"
+            " and --credential"
+        )
     body = credential_body(hand.credential(credential))
     if "approve" not in body.actions:
-        return f"the credential of {body.subject} does not allow approvals: issue one with --action approve"
-    if body.subject_kind != "person" and any("for each version" in need.message for need in lacking):
-        return f"only a person can approve a version, and {body.subject} is not one"
+        return (
+            f"the credential for {body.subject} does not allow approvals. Issue a new one with --action"
+            " approve"
+        )
+    if body.subject_kind != "person" and status.each_version:
+        return f"only a person can approve an individual version, and {body.subject} is not a person"
     if not any(pattern_matches(pattern, asset) for pattern in body.assets):
-        return f"the credential of {body.subject} does not cover {asset}"
+        return f"the credential for {body.subject} does not cover {asset}"
     return (
-        f"{wanted} has to agree, but the credential of {body.subject} has another class, environment or purpose, or"
-        " the version is its own work. It also has to be a credential of this coalition"
+        f"the release requires approval from {wanted}. The credential for {body.subject} is for a different"
+        " class, environment, purpose, or coalition, or its holder produced this version"
     )
 
 
 def _author(at: SigningOptions, hand: Hand, key: Path | None, credential: str) -> Author:
     if (key is None) != (not credential):
         raise ConfigError(
-            "--key and --credential go together: give both, or neither to sign for the organization"
+            "--key and --credential must be used together. Pass both to sign as an individual, or neither"
+            " to sign for the organization."
         )
     if key is None:
         return hand.organization(at.organization_key, hand.coalition_id())

@@ -22,20 +22,23 @@ _DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
 def show_result(
     at: SigningOptions,
     name: Annotated[
-        str, argument("ASSET", "An asset, for its newest version; ASSET@PARTITION; or a version's id.")
+        str, argument("ASSET", "An asset (to show its latest version), ASSET@PARTITION, or a version ID.")
     ],
     key: Annotated[
-        Path | None, option("FILE", "Your own private key. Without it, no rows are shown.", "--key")
+        Path | None, option("FILE", "Your private key. Required to see the rows.", "--key")
     ] = None,
     credential: Annotated[
-        str, option("CREDENTIAL", "With --key: your credential, as a file or an id.", "--credential")
+        str, option("CREDENTIAL", "Credential to use with --key, as a file or an ID.", "--credential")
     ] = "",
 ) -> None:
-    """Show a result that waits: its columns, first rows, smallest groups, and changes since the last released version.
+    """Inspect a result that is awaiting release approval.
 
-    Only a person of the writer's organization who may approve the result gets its rows. The node records each look.
-    It reads the file from a folder that `data` in the section `results` of node.toml names, or from its own
-    files if the asset is shared.
+    The command shows the result's columns, first rows, smallest groups, and changes since the last released
+    version. The rows are shown only to a person in the writer's organization who is allowed to approve the
+    result, and the node records every view.
+
+    The node reads the file from a directory listed under `data` in the `results` section of node.toml, or
+    from its own storage if the asset is shared.
     """
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.client.look_forms import LOOKED
@@ -43,12 +46,12 @@ def show_result(
     from comity.protocol.bodies.execution import Observation
 
     if (key is None) != (not credential):
-        raise ConfigError("--key and --credential go together: give both to see the rows")
+        raise ConfigError("--key and --credential must be used together. Pass both to see the rows.")
     hand, out = at.hand().holding(credential), Console()
     kept = hand.reader().result(name)
     if not at.as_json:
         say_facts(out, kept["facts"])
-        out.print("", f"Version {kept['version']}", f"Digest of the content: {kept['digest']}")
+        out.print("", f"Version {kept['version']}", f"Content digest: {kept['digest']}")
     parts = []
     if key is not None:
         author = hand.holder(key, hand.credential(credential))
@@ -67,7 +70,7 @@ def show_result(
         if part.rows:
             table(out, list(map(_cell, part.columns)), (list(map(_cell, row)) for row in part.rows), "")
     if not parts and kept["ended"]:
-        out.print(f"The rows are not shown any more: {kept['ended']}.")
+        out.print(f"The rows can no longer be shown: {kept['ended']}")
     elif not parts:
         out.print("To see the rows, add --key and --credential.")
 

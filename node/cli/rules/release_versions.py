@@ -40,12 +40,15 @@ def chosen_versions(
     answerable = (row for row in fits if "approved" in states or not row["record"])
     by_recipient = {(row.get("partition"), row["to"]): row for row in answerable if row["state"] in states}
     if version and len({row.get("version") for row in fits}) > 1:
-        raise ConfigError(f"several ids begin with {version}: give more digits")
+        raise ConfigError(f"More than one version ID starts with {version}. Use a longer prefix.")
     if not by_recipient:
-        why = "no such version waits at this node: see `comity release list` at its writer"
+        why = (
+            "No matching version is waiting on this node. Run `comity release list` on the node that writes"
+            " the asset."
+        )
         if fits:
             why = f"{in_words(fits[-1])} is {fits[-1]['state']}: {what_next(fits[-1])}"
-        raise ConfigError(f"nothing was signed, because {why}")
+        raise ConfigError(f"Nothing was signed. {why.removesuffix('.')}.")
     # The first shows whether a signature helps, so it is one that lacks the most.
     return sorted(by_recipient.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
 
@@ -57,17 +60,20 @@ def confirm(at: SigningOptions, rows: Sequence[ReleaseEntry], question: str, *, 
         cells = [
             (in_words(row), minute(row["at"]), row.get("rows", "-"), row["to"]) for row in rows[:SHOWN_MAX]
         ]
-        table(out, ("VERSION", "MADE", "ROWS", "TO"), cells, "")
+        table(out, ("VERSION", "CREATED", "ROWS", "TO"), cells, "")
         out.print(f"and {len(rows) - SHOWN_MAX:,} more" if len(rows) > SHOWN_MAX else "")
     if not yes and not at.can_ask:
-        raise ConfigError("nothing was signed: name the version with --version, or add --yes")
+        raise ConfigError(
+            "Nothing was signed, because Comity cannot prompt for confirmation here. Specify the version"
+            " with --version, or add --yes."
+        )
     if not yes:
         require_yes(question)
 
 
 def in_words(row: ReleaseEntry) -> str:
     """The asset of an entry, with its partition and version if it is about one version."""
-    slot = "@".join(filter(None, (row["asset"] or "not held here", row.get("partition"))))
+    slot = "@".join(filter(None, (row["asset"] or "(asset unknown to this node)", row.get("partition"))))
     return f"{slot} {short(row['version'])}" if "version" in row else slot
 
 
@@ -79,5 +85,5 @@ def what_next(row: ReleaseEntry) -> str:
     if row["state"] == "waiting":
         return reason or ""
     if reason:
-        return f"{reason}. {making_again(row['asset'], row['state'])}"
+        return f"{reason.removesuffix('.')}. {making_again(row['asset'], row['state'])}"
     return until_copied(row["asset"], is_shared=row.get("shared", False))

@@ -9,21 +9,24 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument
 from comity.node.cli.terminal.output import show_rows
 
-app = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
+app = new_app("taxonomy", "Validate the taxonomy, which defines the coalition's authority classes.")
 
 
 @command(app, "check", "comity taxonomy check site/taxonomy.toml")
 def check(
     file: Annotated[Path, argument("FILE", "The taxonomy file (TOML).")], as_json: JsonOption = False
 ) -> None:
-    """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
+    """Validate a taxonomy file and list the authority classes it defines.
+
+    Errors include the file, line, and key.
+    """
     from comity.node.coalition.epoch_view import classes_of
     from comity.node.coalition.governance_files import read_taxonomy
 
     show_rows(
         classes_of(read_taxonomy(file)),
         as_json,
-        ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+        ("CLASS", "WEIGHT (ppm)", "PARENT", "ISSUED BY"),
         lambda c: (c["name"], c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members"),
         "",
     )

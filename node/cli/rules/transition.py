@@ -25,7 +25,23 @@ from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
 from comity.protocol.writing.spelling import whole_pattern
 
-app = new_app("transition", "Waive an owner's consent right over data, or allow a lower trust tier.")
+app = new_app(
+    "transition", "Waive your consent right over derived data, or allow its use at a lower trust tier."
+)
+
+KindOption = Annotated[
+    Literal["waive", "release", "trust", "cross"],
+    flag(
+        "--type",
+        "Type of transition. `waive` is the same as `comity waive`, and is stored as `release`. `trust`"
+        " allows a lower trust tier. `cross` allows the outputs to be imported into a coalition that"
+        " you are not a member of.",
+    ),
+]
+AssetOption = Annotated[
+    str,
+    option("PATTERN", "Outputs that the transition applies to, prefixed with the member that writes them."),
+]
 
 
 @command(
@@ -36,32 +52,29 @@ app = new_app("transition", "Waive an owner's consent right over data, or allow 
 )
 def publish_transition(
     at: SigningOptions,
-    asset: Annotated[
-        str, option("PATTERN", "The outputs that the transition covers, with the member that writes them.")
-    ],
-    kind: Annotated[
-        Literal["waive", "release", "trust", "cross"],
-        flag(
-            "--type",
-            "waive (in records: release): as `comity waive`; trust: allow a lower tier; cross: let them into a"
-            " coalition that you are not in.",
-        ),
-    ] = "release",
-    to: Annotated[str, option("ID", "With --type cross, the id of that coalition: all 64 digits.")] = "",
-    purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
+    asset: AssetOption,
+    kind: KindOption = "release",
+    to: Annotated[
+        str, option("ID", "With --type cross: the full 64-character ID of the destination coalition.")
+    ] = "",
+    purpose: Annotated[
+        str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
+    ] = "",
     tier_to: Annotated[
-        int, number(0, 3, "With --type trust, the lowest tier that the data may flow to.")
+        int, number(0, 3, "With --type trust: the lowest trust tier at which the data may be processed.")
     ] = 0,
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
-    """Sign a transition: waive your consent right over outputs, or allow a lower tier or another coalition.
+    """Sign a transition, which relaxes your control over outputs derived from your data.
 
-    The organization's key signs. If all owners of an input waive their right over an output, the classes of its
-    columns end there, too.
+    By default, the owner of an input also owns every output derived from it. A transition lets you waive your
+    consent right over specific outputs, allow a lower trust tier, or allow a transfer to another coalition.
+    It is signed with your organization's key.
 
-    The owner of an input also owns the output, until it waives its consent right with such a record.
+    If all owners of an input waive their rights over an output, that output no longer inherits the input's
+    column classes.
     """
     from comity.node.signing.hand import is_id
     from comity.node.signing.known_names import known_names
@@ -70,8 +83,9 @@ def publish_transition(
     kind = "release" if kind == "waive" else kind
     if (kind == "cross") != is_id(to) or (to and kind != "cross"):
         raise ConfigError(
-            "--type cross needs --to with all 64 digits of a coalition's id, and only that type takes it. Its"
-            " members see the id with `comity coalition list --json`"
+            "--type cross requires --to with the coalition's full 64-character ID, and --to cannot be used"
+            " with other types. Members of that coalition can look up the ID with `comity coalition list"
+            " --json`."
         )
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())
@@ -79,40 +93,47 @@ def publish_transition(
     whole = whole_pattern(asset, member=author.member)
     if kind == "cross" and len(hand.coalition().members) == 1:
         raise ConfigError(
-            "nobody else is in this coalition: name the one that has your data with --coalition"
+            "This coalition has no other members. Use --coalition to select the coalition in which your"
+            " data is shared."
         )
     # The names of a crossing are those of the other coalition.
     known = known_names(hand) if kind != "cross" else None
     warnings = known.asset_warnings((whole,)) + known.purpose_warnings((purpose,)) if known else []
     if asset not in (whole, "**"):
-        warnings.append(f"{asset} is read as {whole}: to name another member's output, add its writer")
+        warnings.append(
+            f"{asset} is interpreted as {whole}. To refer to another member's output, prefix it with that"
+            " member's name."
+        )
     warn(warnings, strict=strict)
     signed = transition_record(
         author, kind, whole, purpose=purpose, tier_to=tier_to, days=days, to=bytes.fromhex(to) or None
     )
     what = {
         "release": "waives its consent right over",
-        "trust": f"lets its data flow to tier {tier_to} in",
-        "cross": f"lets its data cross into the coalition {short(to)}, whose members then decide without it, in",
+        "trust": f"allows its data to be processed at trust tier {tier_to} for",
+        "cross": (
+            f"allows its data to be imported into the coalition {short(to)}, whose members then decide"
+            " without its vote, as part of"
+        ),
     }[kind]
-    sentence = f"{author.member} {what} {whole}" + (f", made for {purpose}." if purpose else ".")
+    sentence = f"{author.member} {what} {whole}" + (f", when created for {purpose}." if purpose else ".")
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
 @command(app, "list", "comity transition list", "comity transition list --json", in_each=True)
 def list_transitions(at: ListOptions) -> None:
-    """List the transitions that the local node holds, with their owners and outputs, and whether they count."""
+    """List the transitions stored on the local node, with their owners, outputs, and status."""
     show_listed(
         page_of(at, "transitions"),
         at,
-        ("ASSET", "TYPE", "MEMBER", "PURPOSE", "TIER", "STATE", "UNTIL", "TRANSITION"),
+        ("ASSET", "TYPE", "MEMBER", "PURPOSE", "TIER", "STATE", "EXPIRES", "TRANSITION"),
         lambda transition: (
             transition["asset"],
             transition["type"],
             transition["member"],
             transition["purpose"] or "any",
             transition["tier_to"] if transition["type"] == "trust" else "-",
-            transition["state"],
+            "active" if transition["state"] == "in force" else transition["state"],
             minute(transition["not_after"]),
             short(transition["transition"]),
         ),
@@ -127,12 +148,16 @@ def withdraw_transition(
         str,
         argument(
             "TRANSITION",
-            "The transition: its file, or its id at the local node or at least the first 6 digits.",
+            "A transition file, or the ID of a transition on the local node (a prefix of at least 6"
+            " characters is enough).",
         ),
     ],
     out: OutOption = None,
 ) -> None:
-    """Withdraw a transition with the organization's key. Decisions that used it stay valid."""
+    """Withdraw a transition, signing with your organization's key.
+
+    Past decisions that relied on the transition remain valid.
+    """
     from comity.node.client import NodeError
     from comity.node.signing.credentials import sign_revocation
 
@@ -144,15 +169,16 @@ def withdraw_transition(
     with contextlib.suppress(NodeError):
         rows = hand.reader().transitions()
         if any((row["transition"], row["state"]) == (taken, "revoked") for row in rows):
-            warnings.append(f"{short(taken)} was withdrawn before: nothing changes")
+            warnings.append(f"{short(taken)} has already been withdrawn, so this has no effect.")
         # A renewal leaves the earlier record in force until its end.
         terms = itemgetter("member", "type", "asset", "purpose", "tier_to")
         same = {terms(row) for row in rows if row["transition"] == taken}
         for row in (row for row in rows if terms(row) in same and row["transition"] != taken):
             if row["state"] == "in force":
                 warnings.append(
-                    f"one with the same outputs is still in force: comity transition withdraw {row['transition'][:16]}"
+                    "Another transition for the same outputs is still active. To withdraw it too, run:"
+                    f" comity transition withdraw {row['transition'][:16]}"
                 )
     warn(warnings, strict=False)
-    sentence = f"{signed.header.member} withdraws {short(taken)}."
+    sentence = f"{signed.header.member} withdrew {short(taken)}."
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)

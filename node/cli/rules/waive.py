@@ -21,15 +21,20 @@ app = new_app()
 @command(app, "waive", "comity waive --asset institute.example/survival --purpose survival_study")
 def waive(
     at: SigningOptions,
-    asset: Annotated[str, option("PATTERN", "The outputs, with the member that writes them.")],
-    purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
+    asset: Annotated[
+        str,
+        option("PATTERN", "Outputs that the waiver applies to, prefixed with the member that writes them."),
+    ],
+    purpose: Annotated[
+        str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
+    ] = "",
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
-    """Waive your consent right over outputs that are made from your data.
+    """Waive your consent right over outputs derived from your data.
 
-    If all owners of an input waive their right, the classes of its columns end there, too. `comity transition` lists
-    and withdraws waivers.
+    If all owners of an input waive their rights over an output, that output no longer inherits the input's
+    column classes. To list or withdraw waivers, use `comity transition`.
     """
     unwrap(publish_transition)(at, asset, purpose=purpose, days=days, strict=strict, out=out)
