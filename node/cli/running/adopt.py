@@ -35,30 +35,37 @@ _CONTENT: Final = {True: "with a content hash", False: "without a content hash"}
 def adopt(
     at: CommonOptions,
     select: Annotated[
-        str, argument("SELECTION", "Assets, as Dagster selects them: '*', patients, group:raw.")
+        str,
+        argument(
+            "SELECTION",
+            "Assets to adopt, in Dagster's asset selection syntax, such as '*', patients, or group:raw.",
+        ),
     ],
     file: Annotated[
-        Path | None, option("FILE", "The file with the Dagster definitions.", "--file", "-f")
+        Path | None, option("FILE", "File that contains the Dagster definitions.", "--file", "-f")
     ] = None,
     module: Annotated[
-        str, option("MODULE", "The module with the Dagster definitions.", "--module", "-m")
+        str, option("MODULE", "Module that contains the Dagster definitions.", "--module", "-m")
     ] = "",
-    purpose: Annotated[str, option("NAME", "The purpose, if the definitions and the node name none.")] = "",
+    purpose: Annotated[
+        str, option("NAME", "Purpose to use if neither the definitions nor the node specifies one.")
+    ] = "",
     credential: RunCredentialOption = "",
-    wait: Annotated[
-        int, number(0, 3_600, "Wait at most this long for the decision.", metavar="SECONDS")
-    ] = 60,
+    wait: Annotated[int, number(0, 3_600, "Maximum time to wait for the decision.", metavar="SECONDS")] = 60,
 ) -> None:
-    """Bring data that exist already into lineage, so that governed steps can read them.
+    """Register existing data in the lineage so that governed steps can read it.
 
-    Run it once in a project that has data from before it was governed: its tables, their partitions, and the external
-    assets that it reads. One signed statement lists their present content, and the coalition decides on it as on any
-    step. Nothing is changed or materialized again. Versions that are in lineage already stay as they are.
+    Run this once in a project whose data predates Comity. It covers the project's tables, their partitions,
+    and the external assets that the project reads. Their current contents are listed in one signed statement,
+    which the coalition votes on like any other step. No data is modified or rematerialized, and versions that
+    already have lineage are left unchanged.
 
-    Set DAGSTER_HOME as for your runs, so that the partitions that exist are known.
+    Set DAGSTER_HOME to the same value that your runs use, so that Comity can find the existing partitions.
     """
     if (file is None) == (not module):
-        raise ConfigError("name the project: --file definitions.py, or --module package.definitions")
+        raise ConfigError(
+            "Specify the project with either --file definitions.py or --module package.definitions."
+        )
     hand = at.hand()
     hand.require_made()
     wish: dict[str, Any] = {
@@ -86,8 +93,9 @@ def _load_adoption() -> Callable[[dict[str, Any], Callable[[str], None]], Adopti
     entries = list(entry_points(group=ENTRY_POINTS))
     if not entries or find_spec("dagster") is None:
         raise ConfigError(
-            "this command reads a Dagster project, and Dagster is missing. Install it from where Comity was installed:"
-            " pip install '/path/to/comity[dagster]'"
+            "This command requires Dagster, which is not installed. Install the `dagster` extra from the"
+            " same source as Comity:",
+            command="pip install '/path/to/comity[dagster]'",
         )
     program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = entries[0].load()
     return program
@@ -99,8 +107,8 @@ def _say_report(out: Console, report: AdoptionReport) -> None:
         for row in report["adopted"]
     ]
     rows += [
-        (visible_word(row["asset"]), row["partitions"], "left out", row["why"]) for row in report["left_out"]
+        (visible_word(row["asset"]), row["partitions"], "skipped", row["why"]) for row in report["left_out"]
     ]
     table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
     if report["known"]:
-        out.print(f"In lineage already: {counted(report['known'], 'version')}.")
+        out.print(f"{counted(report['known'], 'version')} already had lineage.")

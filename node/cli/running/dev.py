@@ -32,9 +32,9 @@ KeepOption = Annotated[
     Path | None,
     option(
         "DIR",
-        "Make everything in this folder, and keep it. The folder is missing or empty, or it is from an "
-        "earlier `comity dev --keep`, which then continues. Without it, a temporary folder is used and "
-        "removed.",
+        "Create all files in this directory and keep them afterward. The directory must be new or empty, or"
+        " come from an earlier `comity dev --keep` session, which is then resumed. By default, a temporary"
+        " directory is used and deleted on exit.",
         "--keep",
     ),
 ]
@@ -42,26 +42,34 @@ DagsterOption = Annotated[
     str | None,
     option(
         "PATH",
-        "Govern a Dagster project: the file with its definitions, its folder, or the name of a module.",
+        "Dagster project to govern. Pass its definitions file, its directory, or a module name.",
         "--dagster",
     ),
 ]
-OnceOption = Annotated[str, option("JOB", "Run this job of the project once, then end.", "--once")]
+OnceOption = Annotated[str, option("JOB", "Run this job once, then exit.", "--once")]
 MaterializeOption = Annotated[
     str,
     option(
         "SELECTION",
-        "Materialize these assets of the project once, then end: * for all, NAME,NAME for some, +NAME for an asset"
-        " and its upstream assets, or any selection of Dagster. Assets that need a configuration are left out.",
+        "Materialize these assets once, then exit. Use * for all assets, NAME,NAME for a list, +NAME for an"
+        " asset and everything upstream of it, or any other Dagster asset selection. Assets that require"
+        " run configuration are skipped.",
         "--materialize",
     ),
 ]
-PartitionOption = Annotated[str, option("KEY", "The partition for --once or --materialize.", "--partition")]
-PortOption = Annotated[int, number(1, 65_535, "The port of Dagster's webserver, on 127.0.0.1 only.")]
+PartitionOption = Annotated[
+    str, option("KEY", "Partition to use with --once or --materialize.", "--partition")
+]
+PortOption = Annotated[
+    int, number(1, 65_535, "Port for the Dagster webserver, which listens on 127.0.0.1 only.")
+]
 UnboundOption = Annotated[
     Literal["refuse", "allow"],
     typer.Option(
-        help="`allow` lets steps read data that differ from their record, and store data without a record."
+        help=(
+            "Set to `allow` to let steps read data that doesn't match its record, and store data without a"
+            " record."
+        )
     ),
 ]
 
@@ -85,28 +93,30 @@ def dev(
     unbound: UnboundOption = "refuse",
     as_json: JsonOption = False,
 ) -> None:
-    """Try Comity on one laptop: run a coalition of three throw-away members, until Ctrl-C.
+    """Try Comity locally with a disposable three-member coalition. Press Ctrl-C to stop it.
 
-    The command creates node directories for three organizations (first.dev.test, second.dev.test, third.dev.test). It
-    founds their coalition, with a taxonomy and a policy that governs every asset. It starts a node for each, and
-    gives each node a credential. Then it says what to try: every other command works on these node directories, e.g.
-    with COMITY_HOME=DIR/first.
+    The command creates node directories for three organizations (first.dev.test, second.dev.test, and
+    third.dev.test), and a coalition with a taxonomy and a policy that governs every asset. It starts a node
+    for each organization, issues each node a credential, and suggests commands to try. All other commands
+    work with these node directories. For example, set COMITY_HOME=DIR/first.
 
-    With --dagster the first member governs an existing project. Its code is not changed: a generated code location
-    imports its definitions. Each step asks the three nodes for a permit. Data are kept in this folder, also those that
-    the project's default io_manager would write elsewhere. Resources under other keys write where they always do.
-    Without --once and --materialize, Dagster's webserver and daemon run on 127.0.0.1.
+    With --dagster, the first member governs an existing project. Your code is not modified, because a
+    generated code location imports your definitions. Each step requests a permit from the three nodes. Data
+    is stored in the dev directory, including data that the project's default io_manager would normally write
+    elsewhere. Resources under other keys still write to their usual locations. Unless you pass --once or
+    --materialize, the Dagster webserver and daemon run on 127.0.0.1.
 
-    Do not rely on this coalition. All three keys are in one folder of one user: anybody who can read it can act as
-    all three members, and none is protected from another. Everything is in the environment preview/dev. The
-    credentials, the policy and the owners' rules refuse any other environment, and nobody admits the output of a
-    preview in production.
+    Do not use this coalition for anything real. All three keys are stored in one directory under one user, so
+    anyone who can read it can act as all three members, and the members are not protected from each other.
+    Everything runs in the preview/dev environment. The credentials, the policy, and the owners' rules refuse
+    any other environment, and preview outputs are never accepted in production.
 
-    For a real coalition, each organization makes its own node directory (comity node init) on its own machine. One
-    drafts the coalition (comity policy template, comity coalition new), and all sign and join. In the project,
-    definitions.py gets one line: govern(defs). docs/dev.md explains these steps.
+    In a real coalition, each organization creates its own node directory on its own machine (`comity node
+    init`). One organization drafts the coalition (`comity policy template` and `comity coalition new`), and
+    then all of them sign and join. In your project, you add one line to definitions.py: govern(defs). See
+    docs/dev.md for details.
 
-    With --json the command prints one line when it is ready, and one at its end.
+    With --json, the command prints one line when it is ready and another when it exits.
     """
     began = time.time()
     from comity.node.dev.folder import dev_folder
@@ -129,16 +139,18 @@ def _project_work(
 
     if dagster is None:
         if once or materialize or partition:
-            raise ConfigError("--once, --materialize and --partition need a project: name it with --dagster")
+            raise ConfigError(
+                "--once, --materialize, and --partition require a project. Specify one with --dagster."
+            )
         return None
     if once and materialize:
-        raise ConfigError("give --once JOB or --materialize SELECTION, not both")
+        raise ConfigError("--once and --materialize cannot be used together.")
     runs = bool(once or materialize)
     if partition and not runs:
-        raise ConfigError("--partition goes with --once or --materialize")
+        raise ConfigError("--partition requires --once or --materialize.")
     project = find_project(dagster)
     if not runs:
-        require_free_port(port, "choose another one with --port")
+        require_free_port(port, "use --port to choose a different port")
     require_packages(webserver=not runs)
     run = {"job": once, "select": materialize or "*", "partition": partition}
     return ProjectWork(project, run if runs else None, port, unbound)
@@ -177,7 +189,7 @@ class _Session:
         finally:
             ignore_interrupts()
             if processes.nodes:
-                self._say("Ending the nodes.")
+                self._say("Stopping the nodes.")
             processes.end()
             kept = self.folder.kept and (ready or resumed)
             if not kept:
@@ -208,14 +220,14 @@ class _Session:
         if resumed:
             file = read_coalition(folder.coalition)
         else:
-            self._say(f"Founding a coalition of three throw-away members in {folder.path}")
+            self._say(f"Creating a disposable three-member coalition in {folder.path}")
             file = found_members(folder)
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
         project = answer_of(self.program) if self.program is not None else None
         if project is not None and not self.as_json:
             in_danger = say_real_stores(Console(), project)
             if in_danger and self.runs and sys.stdin.isatty():
-                typer.confirm("Go on?", abort=True)
+                typer.confirm("Continue?", abort=True)
         self._say("Starting three nodes")
         processes.start_nodes()
         processes.wait_until_voting()
@@ -270,12 +282,12 @@ class _Session:
             for child in processes.others:
                 # The program that loaded the project has done its work.
                 if child.process.poll() is not None and child.name.endswith("webserver"):
-                    return {"reason": f"{child.name} has ended", "log": str(child.log)}
+                    return {"reason": f"{child.name} exited", "log": str(child.log)}
             for member, child in processes.nodes.items():
                 if member not in gone and child.process.poll() is not None:
                     gone.add(member)
                     home = next(e.home.path for e in self.folder.members if e.member == member)
-                    self._say(f"{child.name} has ended. To start it again: comity node start --home {home}")
+                    self._say(f"{child.name} exited. To restart it, run: comity node start --home {home}")
 
     def _say(self, line: str) -> None:
         if not self.as_json:
@@ -285,46 +297,54 @@ class _Session:
 def _say_ready(out: Console, setup: dict[str, Any], *, runs: bool) -> None:
     """Print that the three nodes run, and what to try, unless the project only `runs` once."""
     out.print(
-        f"Ready after {setup['seconds']} s: the coalition {setup['coalition_name']} ({short(setup['coalition'])}),"
-        f" three throw-away members, environment {setup['realm']}."
+        f"Ready in {setup['seconds']} s. The coalition {setup['coalition_name']}"
+        f" ({short(setup['coalition'])}) has three disposable members and uses the environment"
+        f" {setup['realm']}."
     )
     if runs:
         _say_project(out, setup["project"])
         return
     out.print("")
     rows = ((row["member"], row["pid"], row["home"]) for row in setup["members"])
-    table(out, ("MEMBER", "PROCESS", "HOME"), rows, "")
+    table(out, ("MEMBER", "PID", "NODE DIRECTORY"), rows, "")
     out.print("")
     if "first" in setup:
         out.print(
-            f"A first decision was made, on the asset {setup['first']['asset']}: {setup['first']['outcome']}."
+            f"The coalition made its first decision, on the asset {setup['first']['asset']}:"
+            f" {setup['first']['outcome']}."
         )
     if "project" in setup:
         _say_project(out, setup["project"])
-        out.print(f"Dagster's webserver answers on {setup['webserver']}")
+        out.print(f"The Dagster webserver is running at {setup['webserver']}")
     _say_next(out, setup)
 
 
 def _say_next(out: Console, setup: dict[str, Any]) -> None:
     third, asset = setup["members"][-1], setup["first"]["asset"] if "first" in setup else "ASSET"
     lines = (
-        ("comity node status", "the reachable members, and whether anything can be decided"),
-        ("comity decision list", "past decisions; `comity decision show ID` tells who voted what, and why"),
-        (f"comity lineage show {word(asset)}", "where an asset comes from"),
-        ("comity waiting", "what waits, and for what"),
+        ("comity node status", "show which members are reachable, and whether there is a quorum"),
+        (
+            "comity decision list",
+            "list past decisions; `comity decision show ID` shows how each member voted and why",
+        ),
+        (f"comity lineage show {word(asset)}", "show where an asset came from"),
+        ("comity waiting", "list pending requests and what they are waiting for"),
         (
             f"kill {third['pid']}",
-            f"{third['member']} fails. A coalition of three tolerates no fault, so new requests are held",
+            (
+                f"simulate an outage of {third['member']}; a three-member coalition needs every vote, so new"
+                " requests are paused"
+            ),
         ),
-        (f"comity node start --home {word(third['home'])}", "it comes back, and the held requests continue"),
+        (f"comity node start --home {word(third['home'])}", "restart that node; the paused requests resume"),
     )
-    out.print("Try, in another terminal:")
+    out.print("Try these commands in another terminal:")
     out.print(f"  export COMITY_HOME={word(setup['members'][0]['home'])}")
     for typed, why in lines:
         out.print(f"  {typed}", f"      {why}")
-    out.print(f"The rules are in {setup['folder']}/site. docs/dev.md says how to go on from here.")
-    end = "leaves the folder" if setup["kept"] else "removes the folder"
-    out.print(f"Ctrl-C ends the nodes and {end}.")
+    out.print(f"The rules are in {setup['folder']}/site. See docs/dev.md for next steps.")
+    end = "keep the directory" if setup["kept"] else "delete the directory"
+    out.print(f"Press Ctrl-C to stop the nodes and {end}.")
 
 
 def say_real_stores(out: Console, project: Any) -> bool:
@@ -339,11 +359,12 @@ def say_real_stores(out: Console, project: Any) -> bool:
     ]
     if not stored:
         return False
-    out.print("If the trial materializes these assets, their data replace the real data of the project:")
+    out.print("Warning: materializing these assets in this trial will overwrite your project's real data:")
     for asset in stored:
         out.print(f"  {asset['asset']}: stored by {asset['stored_by']}")
     out.print(
-        "  To prevent that, end this command. Then select other assets, or configure a store for the trial."
+        "  To avoid this, stop this command. Then select different assets, or configure a separate store"
+        " for the trial."
     )
     return True
 
@@ -352,26 +373,27 @@ def _say_project(out: Console, project: Any) -> None:
     assets, jobs = project["assets"], project["jobs"]
     out.print(
         f"The project has {counted(len(assets), 'asset')} to materialize"
-        + (f", and the jobs {', '.join(jobs)}" if jobs else "")
-        + ". Its default io_manager is replaced by one that keeps data in this folder."
+        + (f", and defines these jobs: {', '.join(jobs)}" if jobs else "")
+        + ". Its default io_manager is replaced with one that stores data in the dev directory."
     )
     out.print(
-        "Its code runs as your user, so it could read the keys of these throw-away members. Outside of a trial, give"
-        " it a user of its own: docs/operate.md."
+        "The project's code runs as your user, so it could read the disposable members' keys. In a real"
+        " deployment, run it as a separate user. See docs/operate.md."
     )
     if project["outside"]:
         out.print(
-            f"It reads assets that it does not materialize: {', '.join(project['outside'])}. Steps read them as"
-            " before, and no record vouches for them.",
-            "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then.",
+            f"The project reads these external assets: {', '.join(project['outside'])}. Steps read them as"
+            " usual, but there are no signed records for them.",
+            "  A real coalition refuses such inputs if its policy covers them. See docs/dev.md for how to"
+            " handle this.",
         )
     loose = [row for row in assets if row["unbound"]]
     for asset in loose:
         out.print(f"  {asset['asset']}: {asset['unbound']}")
     if loose:
         out.print(
-            "  Their records have no content hash. docs/stores.md says how an asset names the place of its data, such"
-            " as a file or a comity.Table."
+            "  The records for these assets have no content hash. See docs/stores.md for how to declare"
+            " where an asset's data is stored, such as a file or a comity.Table."
         )
 
 
@@ -380,11 +402,11 @@ def _say_end(out: Console, end: dict[str, Any], *, runs: bool) -> None:
     if "run" in end:
         _say_run(out, end["run"], end["folder"] if end["kept"] else "")
     elif end["reason"] != "interrupted":
-        out.print(f"It ended by itself: {end['reason']}.")
+        out.print(f"Stopped unexpectedly: {end['reason']}.")
     elif runs:
-        out.print("It was interrupted before the run had ended.")
+        out.print("Interrupted before the run finished.")
     if end["kept"]:
-        out.print(f"{end['folder']} is kept. To continue with it: comity dev --keep {end['folder']}")
+        out.print(f"Kept {end['folder']}. To resume, run:", f"  comity dev --keep {end['folder']}")
 
 
 def _say_run(out: Console, run: Any, kept: str) -> None:
@@ -401,7 +423,7 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
             )
             for row in run["outcomes"]
         ),
-        "No asset was materialized.",
+        "No assets were materialized.",
     )
     for outcome in run["outcomes"]:
         if outcome["message"]:
@@ -409,8 +431,11 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
             out.print(f"{', '.join(outcome['assets']) or outcome['step']}: {first}", *more)
     if run["first_made_s"] is not None:
         out.print(
-            f"The first governed materialization was recorded {run['first_made_s']} s after the command."
+            f"The first governed materialization was recorded {run['first_made_s']} s after the command"
+            " started."
         )
-    out.print(f"The run {'has succeeded' if run['success'] else 'has failed'}: {run['run']}")
+    out.print(f"The run {'succeeded' if run['success'] else 'failed'}: {run['run']}")
     if not kept:
-        out.print("The files were removed with the folder. To keep them, use --keep DIR.")
+        out.print(
+            "The temporary directory and its files were deleted. To keep them next time, use --keep DIR."
+        )

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 import typer
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, STATUSES
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,
@@ -47,10 +47,20 @@ Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecRepo
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
 
 _STATUSES: Final = (
-    "[bold]Exit status:[/bold] once the command has started, its own, or 128 and the number of the signal that ended"
-    f" it; 1 also if an output is not committed; {DEFERRED} not decided yet."
-    f" {STATUSES.replace('[bold]Exit status:[/bold] ', 'Before the command starts: ')}"
+    "[bold]Exit status:[/bold] If the command started, its own status, or 128 plus the number of the signal"
+    f" that terminated it; {NEGATIVE} if an output was not committed. If the command did not start:"
+    f" {NEGATIVE} refused; {USAGE} invalid option, file, or setting; {UNREACHABLE} node unreachable;"
+    f" {DEFERRED} not decided yet."
 )
+_OUTPUT_LABELS: Final = {
+    "promoted": "committed",
+    "kept_apart": "stored in isolation",
+    "not_made": "not written",
+    "not_recorded": "not recorded",
+    "unanswered": "not confirmed by the node",
+    "not_in_place": "recorded, but could not be moved into place",
+}
+"""Display labels for output states. States that are not listed are printed unchanged."""
 
 
 @command(
@@ -62,12 +72,12 @@ _STATUSES: Final = (
 )
 def exec_process(
     at: CommonOptions,
-    command: Annotated[list[str], argument("COMMAND", "The command, and its arguments.")],
+    command: Annotated[list[str], argument("COMMAND", "The command to run, followed by its arguments.")],
     intent: Annotated[
         Path,
         option(
             "FILE",
-            "The intent file: what is written, from which inputs, and for which purpose (docs/exec.md).",
+            "Intent file that declares the outputs, inputs, and purpose. See docs/exec.md.",
             "--intent",
         ),
     ],
@@ -76,31 +86,34 @@ def exec_process(
         number(
             0,
             7 * 24 * 3_600,
-            "Wait at most this long for a deferred decision, or for a quorum.",
+            "Maximum time to wait for a deferred decision or a quorum.",
             metavar="SECONDS",
         ),
     ] = 0,
     run: Annotated[
         str,
         option(
-            "ID", "The id of a run that was deferred, to continue it under its intent. Default: a new run."
+            "ID",
+            "ID of a deferred run to resume under its existing intent. By default, a new run is started.",
         ),
     ] = "",
     credential: RunCredentialOption = "",
     ticket: TicketOption = None,
 ) -> None:
-    """Run a command under a permit, and record its outputs as lineage.
+    """Run a command under a permit, and record lineage for its outputs.
 
-    The intent file says what is written, from which inputs, and for which purpose. The command starts when this is
-    permitted, its inputs are verified and its start is recorded. It finds its inputs and outputs in the environment
-    variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED says what the permit allows.
+    The intent file declares the command's outputs, inputs, and purpose. The command starts once the intent is
+    permitted, the inputs are verified, and the start is recorded. It receives the locations of its inputs and
+    outputs in the environment variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED describes
+    what the permit allows.
 
-    If the command ends with 0, its outputs are read back and compared with the permit. An output that passes replaces
-    the previous version, with its records beside it. An output that fails is discarded, and a record says why. If the
-    command ends with another status, nothing is replaced.
+    If the command exits with status 0, Comity reads each output back and checks it against the permit. An
+    output that passes replaces the previous version, and its records are stored alongside it. An output that
+    fails is discarded, and the reason is recorded. If the command exits with any other status, nothing is
+    replaced.
 
-    Signals are passed on to the command. Messages of comity go to the error output. With --json the report goes to
-    the output, and the output of the command goes to the error output.
+    Signals are forwarded to the command. Comity's own messages go to stderr. With --json, the report goes to
+    stdout, and the command's output is redirected to stderr.
     """
     document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
     process = _load_process()
@@ -146,7 +159,9 @@ def _read_intent_file(
         options["credential"] = hand.id_of(credential, "credential") if hand is not None else credential
     repeated = sorted(options.keys() & document.values.keys() - {"credential"})
     if repeated:
-        raise document.error((repeated[0],), "the command line sets this; remove it from the intent file")
+        raise document.error(
+            (repeated[0],), "this value is set on the command line, so remove it from the intent file"
+        )
     return replace(document, values=document.values | options)
 
 
@@ -165,10 +180,11 @@ def _load_process() -> Process:
     entries = list(entry_points(group=ENTRY_POINTS))
     missing = sorted(name for name in PACKAGES if find_spec(name) is None)
     if not entries or missing:
-        what = missing[0] if missing else "what keeps files"
+        what = missing[0] if missing else "Comity's file storage support"
         raise ConfigError(
-            f"this command needs the packages that read tables, and {what} is missing. Install them from"
-            " where Comity was installed: pip install '/path/to/comity[tables]'"
+            f"This command requires the `tables` extra, but {what} is not installed. Install the extra from"
+            " the same source as Comity:",
+            command="pip install '/path/to/comity[tables]'",
         )
     process: Process = entries[0].load()
     return process
@@ -197,23 +213,26 @@ def _say_report(report: ExecReport) -> None:
     intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
     if _is_stopped(report):
         if report["status"] is not None:
-            tell(f"nothing is committed: {report['outcome']}{intent}")
+            tell(f"Nothing was committed. Outcome: {report['outcome']}{intent}")
         elif report["outcome"] == "refuse" and report["permit"]:
-            tell(f"not started: refuse, by this machine{intent}; the members permit it, and that is not used")
+            tell(
+                "The command was not started. The members permitted it, but this machine refused it, so the"
+                f" permit was not used{intent}."
+            )
         else:
-            tell(f"not started: {report['outcome']}{intent}")
+            tell(f"The command was not started. Outcome: {report['outcome']}{intent}")
         for cause in report["causes"]:
             tell(f"  because {term(cause)}")
         for need in report["needs"]:
             tell(f"  needs {term(need)}")
         for member, vote in report["votes"].items():
-            tell(f"  vote of {member}: {vote}")
+            tell(f"  vote from {member}: {vote}")
         if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
-            tell(f"  the checks of the evidence: comity why {report['intent'][:16]}")
+            tell(f"  To see the evidence checks, run: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):
-            tell(f"  to continue under the same intent: --run {report['run']}")
+            tell(f"  To resume under the same intent, add: --run {report['run']}")
     elif report["status"]:
-        tell(f"nothing is committed: the command ended with {report['status']}{intent}")
+        tell(f"Nothing was committed, because the command exited with status {report['status']}{intent}.")
     else:
         _say_outputs(report, intent)
 
@@ -221,10 +240,10 @@ def _say_report(report: ExecReport) -> None:
 def _say_outputs(report: ExecReport, intent: str) -> None:
 
     for name, output in report["outputs"].items():
-        became = output["became"].replace("_", " ")
-        record = f" by {short(output['actuation'])}" if output["actuation"] else ""
+        became = _OUTPUT_LABELS.get(output["became"], output["became"])
+        record = f" (record {short(output['actuation'])})" if output["actuation"] else ""
         if output["became"] == "taken_away":
-            tell(f"{name}: a dry run, verified and discarded{record}; {output['file']} is as it was{intent}")
+            tell(f"{name}: dry run verified and discarded{record}; {output['file']} is unchanged{intent}")
         else:
             tell(f"{name}: {became}{record}, {output['file']}{intent}")
         for change in output["changes"]:

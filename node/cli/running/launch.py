@@ -40,15 +40,20 @@ _SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason
 
 
 JobArgument = Annotated[
-    str, argument("JOB", "The job. With --select, __ASSET_JOB stands for assets that are in no job.")
+    str,
+    argument(
+        "JOB",
+        "Job to launch. To materialize assets that are not part of a job, use __ASSET_JOB with --select.",
+    ),
 ]
-UrlOption = Annotated[str, option("URL", "The address of Dagster's webserver.", "--url")]
+UrlOption = Annotated[str, option("URL", "URL of the Dagster webserver.", "--url")]
 HeaderOption = Annotated[
     list[str] | None,
     option(
         "NAME: VALUE",
-        "A header for the webserver, such as a token. May be repeated. Keep secrets out of the command line: put them"
-        f" into the variable {HEADERS_VARIABLE}, one header in each line.",
+        "An HTTP header to send to the webserver, such as an auth token. May be repeated. To keep secrets"
+        f" off the command line, put them in the {HEADERS_VARIABLE} environment variable instead, one header"
+        " per line.",
         "--header",
     ),
 ]
@@ -56,7 +61,8 @@ SelectOption = Annotated[
     list[str] | None,
     option(
         "ASSET",
-        "An asset of the job to materialize, e.g. `released`; without it, all of the job. May be repeated.",
+        "An asset in the job to materialize, such as `released`. Defaults to all assets in the job. May be"
+        " repeated.",
         "--select",
     ),
 ]
@@ -64,36 +70,44 @@ AssetOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "An asset that the ticket allows the run to materialize, if you do not use --select: `drafts/**`. May be"
-        " repeated.",
+        "Assets that the ticket allows the run to materialize, such as `drafts/**`. Required unless you use"
+        " --select. May be repeated.",
         "--asset",
     ),
 ]
 PartitionOption = Annotated[str, option("KEY", "The partition to materialize.", "--partition")]
 PurposeOption = Annotated[
-    str, option("NAME", "The purpose that the ticket is for; without it, any.", "--purpose")
+    str, option("NAME", "Restrict the ticket to this purpose. Defaults to any purpose.", "--purpose")
 ]
 ConfigOption = Annotated[
-    Path | None, option("FILE", "A JSON file with the configuration of the run.", "--config")
+    Path | None, option("FILE", "A JSON file containing the run configuration.", "--config")
 ]
-TagOption = Annotated[list[str] | None, option("KEY=VALUE", "A tag of the run. May be repeated.", "--tag")]
+TagOption = Annotated[
+    list[str] | None, option("KEY=VALUE", "A tag to add to the run. May be repeated.", "--tag")
+]
 LocationOption = Annotated[
-    str, option("NAME", "The job's code location, if several locations have such a job.", "--location")
+    str,
+    option(
+        "NAME",
+        "Code location that contains the job. Needed if several locations define a job with this name.",
+        "--location",
+    ),
 ]
 RepositoryOption = Annotated[
-    str, option("NAME", "The job's repository in that code location.", "--repository")
+    str, option("NAME", "Repository that contains the job, within that code location.", "--repository")
 ]
 MinutesOption = Annotated[
     int,
     number(
         1,
         10_080,
-        "Minutes for which the ticket is valid. A run that waits longer for an approval is then refused.",
+        "Number of minutes until the ticket expires. A run that is still waiting for approval at that point"
+        " is refused.",
         "--minutes",
     ),
 ]
 WaitOption = Annotated[
-    int, number(0, 86_400, "Wait at most this long for the end of the run.", "--wait", metavar="SECONDS")
+    int, number(0, 86_400, "Maximum time to wait for the run to finish.", "--wait", metavar="SECONDS")
 ]
 
 
@@ -124,13 +138,13 @@ def launch(  # options of a command
     strict: StrictOption = False,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Launch a run in Dagster with a launch ticket, which your own key signs for this run alone.
+    """Launch a Dagster run, authorized by a single-use launch ticket that you sign.
 
-    The ticket is stored in the tags of the run. Somebody who copies it cannot launch another run with it: it is for
-    the first run that uses it. If you give the credential as a file, the command needs no node.
+    The ticket is stored in the run's tags. It is bound to the first run that uses it, so copying it does not
+    let anyone launch another run. If you pass the credential as a file, the command does not need a node.
 
-    With --wait the status is 1 if the run did not succeed. It is 75 if the run has not ended in time, for instance
-    because it is held.
+    With --wait, the command exits with status 1 if the run did not succeed. It exits with status 75 if the
+    run did not finish in time, for example because it is paused.
     """
     from comity.node.launching.dagster_webserver import Launch, Webserver, ticket_tags
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
@@ -140,7 +154,8 @@ def launch(  # options of a command
     patterns = tuple(select or asset or ())
     if not patterns:
         raise ConfigError(
-            "the ticket has to name the assets that the run may materialize: give --select ASSET, or --asset PATTERN"
+            "The ticket must list the assets that the run may materialize. Pass --select ASSET or --asset"
+            " PATTERN."
         )
     tags = _tags(tag or [])
     hand = at.hand(passphrase_file)
@@ -189,9 +204,9 @@ def _config(path: Path | None) -> dict[str, Any]:
     try:
         value: Any = json.loads(read_file(path, CONFIG_BYTES_MAX)[0])
     except (ValueError, RecursionError) as exc:
-        raise ConfigError(f"{path}: this is not JSON: {exc}") from exc
+        raise ConfigError(f"{path}: Invalid JSON: {exc}") from exc
     if not isinstance(value, dict):
-        raise ConfigError(f"{path}: the configuration of a run has to be a JSON object")
+        raise ConfigError(f"{path}: The run configuration must be a JSON object.")
     return cast("dict[str, Any]", value)
 
 
@@ -203,7 +218,8 @@ def _headers(texts: list[str]) -> dict[str, str]:
         if not separator and text.strip():
             # The text may be a secret, so it is not shown.
             raise ConfigError(
-                f"a header for the webserver has no colon: write NAME: VALUE in {HEADERS_VARIABLE}"
+                "A webserver header is missing its colon. Use the format NAME: VALUE in --header and"
+                f" {HEADERS_VARIABLE}."
             )
         if separator:
             headers[name.strip().title()] = value.strip()
@@ -215,6 +231,8 @@ def _tags(texts: list[str]) -> dict[str, str]:
     for text in texts:
         name, separator, value = text.partition("=")
         if not separator or not name or name.startswith("comity/"):
-            raise ConfigError(f"--tag {text!r}: write KEY=VALUE; KEY must not begin with comity/")
+            raise ConfigError(
+                f"Invalid --tag {text!r}. Use the format KEY=VALUE, where KEY does not start with comity/."
+            )
         tags[name] = value
     return tags

@@ -28,52 +28,79 @@ if TYPE_CHECKING:
 
 SQL_SHOWN: Final = 80
 _RISK_OF_LEAVE: Final = (
-    "These figures were held back because the asker can subtract them from an earlier answer. That gives counts and"
-    " sums about a few persons, or about one."
+    "These aggregates were withheld because the requester could subtract them from an earlier response."
+    " Doing so would reveal counts and sums for a few people, or even a single person."
 )
 _RISK_OF_LOSS: Final = (
-    "The node no longer knows which rows were behind its earlier answers. If a few persons have come or gone since such"
-    " an answer, the asker can learn their values by asking again."
+    "The node has lost its record of which rows contributed to its earlier responses. If a few people have"
+    " been added or removed since one of those responses, the requester could learn their values by"
+    " repeating the query."
 )
 _COST_OF_CHANGES: Final = (
-    "Figures have left about this table. A few new rows, or one withdrawal, can cost half of the figures that are asked"
-    " for again, or every mean. So add rows in large batches, with --cut."
+    "Aggregates from this table have already been sent. After adding a few rows or removing one person, the"
+    " node may have to withhold half of the aggregates in a repeated query, or every mean. To avoid this,"
+    " add rows in large batches and use --cut."
 )
 _STATES: Final = {
-    "": "was not asked for",
-    "unanswered": "is made when the asker asks again",
-    "waits": "waits",
-    "declined": "is declined",
-    "ready": "leaves when the asker asks again",
-    "left": "has left",
+    "": "was not requested",
+    "unanswered": "will be computed when the requester repeats the query",
+    "waits": "is waiting",
+    "declined": "was declined",
+    "ready": "will be sent when the requester repeats the query",
+    "left": "has been sent",
 }
+
+_STATE_LABELS: Final = {"": "not requested", "waits": "waiting", "left": "sent"}
+"""Display labels for response states in the query list. States that are not listed are printed unchanged."""
 
 Columns = Annotated[
     list[str] | None,
-    option("NAME=YOURS", "Your name for a column of the terms. May be repeated.", "--column"),
+    option(
+        "NAME=YOURS",
+        "Map a column in the coalition's table definition (NAME) to the corresponding column in your table"
+        " (YOURS). May be repeated.",
+        "--column",
+    ),
 ]
 Values = Annotated[
     list[str] | None,
     option(
         "NAME:YOURS=THEIRS",
-        "Map a value of a column, as in sex:F=female. Without THEIRS it is a missing value. May be repeated.",
+        "Map one of your column values to the agreed value, as in sex:F=female. Leave THEIRS empty to treat"
+        " the value as missing. May be repeated.",
         "--value",
     ),
 ]
 Lacks = Annotated[
     list[str] | None,
-    option("NAME", "A column of the terms that you do not offer. May be repeated.", "--without"),
+    option(
+        "NAME",
+        "A column in the table definition that you don't want to offer or don't have. May be repeated.",
+        "--without",
+    ),
 ]
 Encoding = Annotated[
-    str, option("NAME", "The encoding of a CSV file that is not UTF-8. Default: cp1252.", "--encoding")
+    str, option("NAME", "Encoding to use if a CSV file is not valid UTF-8. Defaults to cp1252.", "--encoding")
 ]
 TimeZone = Annotated[
     str,
-    option("ZONE", "The zone in which zoned times get their day. Default: this machine's.", "--time-zone"),
+    option(
+        "ZONE",
+        "Time zone used to convert timezone-aware timestamps to dates. Defaults to this machine's time zone.",
+        "--time-zone",
+    ),
 ]
-MakesCut = Annotated[bool, flag("--cut", "Make a data cut: new rows wait until you offer the table again.")]
+MakesCut = Annotated[
+    bool, flag("--cut", "Create a data cut: rows added later are excluded until you offer the table again.")
+]
 LetGo = Annotated[
-    str, option("QUESTION", "As an officer: let the figures go that earlier answers hold back.", "--let-go")
+    str,
+    option(
+        "QUERY",
+        "For approvers: release the aggregates for this query that were withheld because they could be"
+        " compared with earlier responses.",
+        "--let-go",
+    ),
 ]
 
 app = new_app()
@@ -83,6 +110,47 @@ class _MisfitsError(Refused):
     of_lines = True
 
 
+NameOption = Annotated[
+    str,
+    option(
+        "TABLE",
+        "Name of the table in the coalition's policy. Defaults to the policy's only table, or otherwise"
+        " to the name of the source.",
+        "--as",
+    ),
+]
+PerDayOption = Annotated[
+    int,
+    number(
+        0,
+        1_000_000,
+        "Maximum number of queries per member per day. Use this to set a lower limit than the table"
+        " definition allows.",
+    ),
+]
+LeastGroupOption = Annotated[
+    int,
+    number(
+        0,
+        1_000_000,
+        "Minimum group size. Use this to set a higher minimum than the table definition requires.",
+    ),
+]
+AcceptLossOption = Annotated[
+    str,
+    option(
+        "TABLE",
+        "Resume normal responses for this table after the node has lost its history of earlier"
+        " responses. This decision is recorded.",
+    ),
+]
+ApprovalOption = Annotated[
+    str,
+    option("CLASS", "Require a person in this authority class to approve each response.", "--approval"),
+]
+SourceArgument = Annotated[str, argument("SOURCE", "The CSV file, Parquet file, or governed asset to offer.")]
+
+
 @command(
     app,
     "offer",
@@ -90,60 +158,61 @@ class _MisfitsError(Refused):
     "comity offer stays.parquet --as visits --column sex=gender --value sex:F=female --value sex:M=male",
     "comity offer visits --as visits --least-group 10 --approval data-protection-officer",
     "comity offer",
-    "comity offer --show QUESTION",
+    "comity offer --show QUERY",
     "comity offer --withdraw visits",
 )
 def offer(
     at: CommonOptions,
-    source: Annotated[str, argument("SOURCE", "A CSV or Parquet file, or a governed asset.")] = "",
-    name: Annotated[
-        str,
-        option(
-            "TABLE",
-            "The table in the coalition's policy. Default: the only one, or the source's name.",
-            "--as",
-        ),
-    ] = "",
+    source: SourceArgument = "",
+    name: NameOption = "",
     cut: MakesCut = False,
     column: Columns = None,
     value: Values = None,
     without: Lacks = None,
     encoding: Encoding = "",
     time_zone: TimeZone = "",
-    least_group: Annotated[int, number(0, 1_000_000, "A larger least group than the terms have.")] = 0,
-    approval: Annotated[
-        str, option("CLASS", "A person of this class approves each answer.", "--approval")
-    ] = "",
-    asker: Annotated[list[str] | None, option("MEMBER", "Answer only this member. May be repeated.")] = None,
-    per_day: Annotated[int, number(0, 1_000_000, "Answer fewer questions of a member each day.")] = 0,
+    least_group: LeastGroupOption = 0,
+    approval: ApprovalOption = "",
+    asker: Annotated[
+        list[str] | None, option("MEMBER", "Only respond to queries from this member. May be repeated.")
+    ] = None,
+    per_day: PerDayOption = 0,
     days: DaysOption = 365,
-    limit: Annotated[int, number(1, 100_000, "The number of questions to list.", "--limit")] = 20,
-    question: Annotated[str, option("QUESTION", "Show a question with all that has left.", "--show")] = "",
-    withdraw: Annotated[str, option("TABLE", "Withdraw an offer. No further answer leaves.")] = "",
-    accept_loss: Annotated[
-        str, option("TABLE", "Go on without the lost memory of earlier answers, on record.")
+    limit: Annotated[int, number(1, 100_000, "Maximum number of queries to list.", "--limit")] = 20,
+    question: Annotated[
+        str, option("QUERY", "Show a query and everything that was sent in response.", "--show")
     ] = "",
-    yes: Annotated[bool, flag("--yes", "With --accept-loss or --let-go: do not ask.")] = False,
+    withdraw: Annotated[
+        str, option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
+    ] = "",
+    accept_loss: AcceptLossOption = "",
+    yes: Annotated[
+        bool, flag("--yes", "With --accept-loss or --let-go: skip the confirmation prompt.")
+    ] = False,
     let_go: LetGo = "",
-    key: Annotated[Path | None, option("FILE", "With --let-go: your own private key.", "--key")] = None,
+    key: Annotated[Path | None, option("FILE", "With --let-go: your private key.", "--key")] = None,
     credential: Annotated[str, option("CREDENTIAL", "With --let-go: your credential.", "--credential")] = "",
 ) -> None:
-    """Offer a table for the pooled queries of your coalition. Without a source, list offers and questions.
+    """Offer a table for your coalition's pooled queries, or list offers and queries.
 
-    The node compares the table with the terms, and says what does not fit. The rows stay with you: only counts and sums
-    about enough persons leave. A new offer replaces the one before, with all its options.
+    The node checks the table against the coalition's table definition and reports any mismatches. Rows are
+    never sent to partners. Only counts and sums that cover enough people are sent. A new offer replaces the
+    previous one, including all of its options. If you omit SOURCE, the command lists your offers and the
+    queries that the node has received.
 
-    The node has to run, and needs the extras `tables` and `duckdb`.
+    The node must be running, with the `tables` and `duckdb` extras installed.
     """
     from comity.node.client import NodeClient
     from comity.node.client.pool_forms import OfferForm
 
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
-        raise ConfigError("give only one of a source, --show, --withdraw, --accept-loss and --let-go")
+        raise ConfigError("Specify only one of SOURCE, --show, --withdraw, --accept-loss, or --let-go.")
     if not source and any(
         (name, cut, column, value, without, encoding, time_zone, least_group, approval, asker, per_day)
     ):
-        raise ConfigError("these options belong to a new offer: name its file or asset, too")
+        raise ConfigError(
+            "These options apply only when creating an offer. Specify the file or asset you want to offer."
+        )
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if source:
         columns = dict(_split_option("--column", "NAME=YOURS", "(.+?)=(.+)", text) for text in column or ())
@@ -210,7 +279,7 @@ def _local_zone() -> str:
 def _split_option(name: str, form: str, pattern: str, text: str) -> tuple[str, str]:
     parts = re.fullmatch(pattern, text, re.DOTALL)
     if parts is None:
-        raise ConfigError(f"{name} {text}: write {form}")
+        raise ConfigError(f"Invalid {name} {text}. Use the format {form}.")
     return parts[1], parts[2]
 
 
@@ -248,17 +317,25 @@ def _offer(at: CommonOptions, client: NodeClient, form: OfferForm) -> None:
             raise
     if before is not None and (dropped := _dropped_options(before, offered.entry)):
         warn(
-            [f"your offer before had {' '.join(dropped)}, and this one does not: repeat it to keep that"],
+            [
+                (
+                    f"Your previous offer used {' '.join(dropped)}, but this one does not. To keep those"
+                    " restrictions, offer the table again with the same options."
+                )
+            ],
             strict=False,
         )
     lines = _offer_lines(offered)
     if not form.asset:
         lines.append(
-            f"The node reads the file again when it changes. Your rules for the asset {form.table} apply to it."
+            f"The node rereads the file whenever it changes. Your rules for the asset {form.table} apply to"
+            " this file."
         )
     if offered.figures_held:
         lines.append(_COST_OF_CHANGES)
-    show_lines(msgspec.to_builtins(offered), at.as_json, *lines, "`comity offer` lists the questions.")
+    show_lines(
+        msgspec.to_builtins(offered), at.as_json, *lines, "To list incoming queries, run `comity offer`."
+    )
 
 
 def _offer_lines(offered: OwnOffer) -> list[str]:
@@ -268,26 +345,31 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     ]
     if offered.rows or not offered.problems:
         lines.append(
-            f"  Questions see {counted(offered.rows, 'row')} of {counted(offered.persons, 'person')}."
+            f"  Queries cover {counted(offered.rows, 'row')} from {counted(offered.persons, 'individual')}."
         )
     if entry.cut:
         lines.append(
-            f"  The data cut is of {minute(entry.cut)}. New rows wait until you offer the table again:"
-            f" {offered.waiting_rows:,} so far. Corrections and withdrawals count at once."
+            f"  The data cut was taken at {minute(entry.cut)}. New rows ({offered.waiting_rows:,} so far)"
+            " are excluded until you offer the table again. Corrections and withdrawals take effect"
+            " immediately."
         )
-    lines.append(f"  A figure leaves only if {entry.least_group} persons or more are behind it.")
+    lines.append(f"  An aggregate is sent only if it covers at least {entry.least_group} people.")
     lines += [
-        f"  Each answer waits for an approval by a person of the class {name}." for name in entry.approvals
+        f"  Each response requires approval from a person in the authority class {name}."
+        for name in entry.approvals
     ]
     if entry.askers:
-        lines.append(f"  Only {', '.join(entry.askers)} may ask.")
+        lines.append(f"  Only {', '.join(entry.askers)} may query the table.")
     if entry.lacks:
-        lines.append(f"  Questions about {', '.join(entry.lacks)} are declined.")
+        lines.append(f"  Queries that use {', '.join(entry.lacks)} are declined.")
     if offered.form is not None:
         lines += _option_lines(offered.form)
     if offered.figures_held:
         held = ", ".join(f"{figures:,} {kind}" for kind, figures in offered.figures_held.items())
-        lines.append(f"  The memory holds {held}. It has room for {offered.figures_max:,} of each kind.")
+        lines.append(
+            f"  The response history contains {held}. It can store up to {offered.figures_max:,} aggregates"
+            " of each kind."
+        )
     lines += [f"  {sentence}" for sentence in offered.assumptions]
     return lines + [f"  Problem: {problem}" for problem in offered.problems]
 
@@ -300,13 +382,13 @@ def _option_lines(form: OfferForm) -> list[str]:
         options.append(f"--encoding {word(form.encoding)}")
     if form.questions_per_day:
         options.append(f"--per-day {form.questions_per_day}")
-    return [f"  Further options: {' '.join(options)}"] if options else []
+    return [f"  Other options: {' '.join(options)}"] if options else []
 
 
 def _require_accepted(at: CommonOptions, risk: str) -> None:
     if not at.can_ask:
-        raise ConfigError(f"nothing has changed. {risk} To accept that, add --yes")
-    require_yes(f"{risk} Accept that, on record?")
+        raise ConfigError(f"No changes were made. {risk} To accept this risk, add --yes.")
+    require_yes(f"{risk} Your decision will be recorded. Accept this risk?")
 
 
 def _withdraw_or_accept_loss(
@@ -317,13 +399,15 @@ def _withdraw_or_accept_loss(
 
     if accept_loss and not yes:
         _require_accepted(at, _RISK_OF_LOSS)
-    with work("asking the node", as_json=at.as_json):
+    with work("updating the offer", as_json=at.as_json):
         change = OfferChange(withdraw, "withdraw") if withdraw else OfferChange(accept_loss, "accept_loss")
         offered = pool_client.change_offer(client, change)
     text = (
-        f"The offer of {withdraw} is withdrawn. No further answer leaves. Askers keep the figures that they have."
+        f"Withdrew the offer for {withdraw}. No more responses will be sent, but requesters keep the"
+        " aggregates they have already received."
         if withdraw
-        else "The loss is on record. The new memory begins with the earlier questions, and today's rows."
+        else "Recorded that you accepted the loss. The node started a new response history, based on the"
+        " earlier queries and the table's current rows."
     )
     show_lines(msgspec.to_builtins(offered), at.as_json, text, *offered.problems)
 
@@ -331,7 +415,7 @@ def _withdraw_or_accept_loss(
 def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
     from comity.node.client import pool_client
 
-    with work("comparing the tables with their terms", as_json=at.as_json):
+    with work("checking the tables against their definitions", as_json=at.as_json):
         offers = pool_client.own_offers(client)
     newest = pool_client.questions(client, limit + 1)
     questions, is_cut = newest[:limit], len(newest) > limit
@@ -339,7 +423,14 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
     def say(out: Console) -> None:
         lines = [line for offered in offers for line in _offer_lines(offered)]
         out.print(
-            *lines or ["This organization offers no table. `comity pool --tables` shows the terms."], ""
+            *lines
+            or [
+                (
+                    "Your organization is not offering any tables. To see the table definitions, run"
+                    " `comity pool --tables`."
+                )
+            ],
+            "",
         )
         rows = (
             (
@@ -351,19 +442,22 @@ def _list(at: CommonOptions, client: NodeClient, limit: int) -> None:
             )
             for asked in questions
         )
-        table(out, ("QUESTION", "ASKED", "BY", "ANSWER", "SQL"), rows, "Nobody has asked a question.")
+        table(
+            out, ("QUERY", "RECEIVED", "REQUESTER", "RESPONSE", "SQL"), rows, "No queries have been received."
+        )
         if is_cut:
-            out.print("There are earlier questions: raise --limit.")
+            out.print("Older queries are not shown. To see them, increase --limit.")
         if questions:
-            out.print("`comity offer --show QUESTION` shows what has left, or why nothing has.")
+            out.print(
+                "To see what was sent for a query, or why nothing was, run `comity offer --show QUERY`."
+            )
 
     show(msgspec.to_builtins({"offers": offers, "questions": questions, "cut": is_cut}), at.as_json, say)
 
 
 def _state_in_list(asked: QuestionEntry) -> str:
-    if asked.left and asked.state != "left":
-        return f"left; newer: {asked.state}"
-    return asked.state or "not asked"
+    label = _STATE_LABELS.get(asked.state, asked.state)
+    return f"sent; newer response: {label}" if asked.left and asked.state != "left" else label
 
 
 def _shorten_sql(sql: str) -> str:
@@ -376,7 +470,10 @@ def _question(client: NodeClient, beginning: str) -> QuestionEntry:
 
     entries = pool_client.questions(client, 2, beginning) if re.fullmatch("[0-9a-f]{1,64}", beginning) else []
     if len(entries) != 1:
-        raise ConfigError(f"{beginning} is not the id of one question: `comity offer` lists them")
+        raise ConfigError(
+            f"{beginning} does not match exactly one query ID. To list the queries, run:",
+            command="comity offer",
+        )
     return entries[0]
 
 
@@ -392,21 +489,30 @@ def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
             left[version] = exc.message
 
     def say(out: Console) -> None:
-        out.print(f"{asked.asker} asked {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:")
+        out.print(
+            f"{asked.asker} queried {', '.join(asked.sites)} at {minute(asked.at)}, for {asked.purpose}:"
+        )
         out.print(*(Verbatim(f"| {line}") for line in asked.sql.splitlines()))
         reason = for_coalition(asked.reason, asked.coalition_name)
-        answer = "An answer has left. A newer one" if asked.left and asked.state != "left" else "Your answer"
+        answer = (
+            "An earlier response has been sent. A newer response"
+            if asked.left and asked.state != "left"
+            else "Your response"
+        )
         out.print(": ".join(filter(None, (f"{answer} {_STATES[asked.state]}", reason))))
         for version, figures in left.items():
-            out.print("", f"Version {short(version)} has left:")
+            out.print("", f"Sent in version {short(version)}:")
             if isinstance(figures, str):
-                out.print(f"Its figures are not shown: {figures}")
+                out.print(f"The aggregates cannot be shown: {figures}")
             else:
                 rows = ([cell.text for cell in row] for row in figures.rows)
-                table(out, figures.headings, rows, "It has no group.")
+                table(out, figures.headings, rows, "The response contains no groups.")
         if asked.withheld:
-            out.print("", f"In version {short(asked.answer)}, these figures stay here, or leave as a range:")
-            table(out, ("GROUP", "FIGURE", "BECAUSE"), asked.withheld, "")
+            out.print(
+                "",
+                f"In version {short(asked.answer)}, these aggregates are withheld or sent only as a range:",
+            )
+            table(out, ("GROUP", "AGGREGATE", "REASON"), asked.withheld, "")
 
     show(msgspec.to_builtins({"question": asked, "left": left}), at.as_json, say)
 
@@ -418,11 +524,15 @@ def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credentia
     from comity.protocol.pooling.records import LET_GO, QUESTION_S_MAX
 
     if key is None or not credential:
-        raise ConfigError("--let-go needs the --key and the --credential of a person who may approve answers")
+        raise ConfigError(
+            "--let-go requires the --key and --credential of a person who is allowed to approve responses."
+        )
     if not asked.answer:
-        raise ConfigError("this organization has no answer to that question")
+        raise ConfigError("Your organization has no response to that query.")
     if not yes:
-        _require_accepted(at, f"{asked.asker} has asked {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}")
+        _require_accepted(
+            at, f"{asked.asker} submitted the query {_shorten_sql(asked.sql)!r}. {_RISK_OF_LEAVE}"
+        )
     hand = replace(at, coalition=asked.coalition).hand()
     body = Observation(NO_SALT, LET_GO, not_after=now() + QUESTION_S_MAX)
     record = hand.holder(key, hand.credential(credential)).write(
@@ -432,6 +542,8 @@ def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credentia
     show_lines(
         {"record": record.id.hex(), "question": asked.question},
         at.as_json,
-        f"On record. When {asked.asker} asks again, this answer is not compared with earlier answers.",
-        "It lists no small group, but a subtraction can now reveal one. If the table changes before, this leave ends.",
+        f"Recorded your decision. When {asked.asker} repeats the query, this response will not be checked"
+        " against earlier responses.",
+        "The response still omits small groups, but the requester can now infer them by subtraction. This"
+        " exception no longer applies if the table changes before then.",
     )

@@ -38,6 +38,48 @@ ROWS_SHOWN: Final = 200
 
 app = new_app()
 
+ProofOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "Write a proof that can be checked with `comity verify`. The proof contains each site's response.",
+        "--proof",
+    ),
+]
+AssetOption = Annotated[
+    str,
+    option(
+        "NAME",
+        "Also store the result as a governed asset with this name, in COMITY_STORE or the `data` directory.",
+        "--asset",
+    ),
+]
+WaitOption = Annotated[
+    int,
+    number(
+        0,
+        3_600,
+        "Number of seconds to wait for sites that are offline or whose responses are pending.",
+        "--wait",
+    ),
+]
+DescribeOption = Annotated[
+    str,
+    option(
+        "TABLE",
+        'Generate descriptive statistics (a "Table 1") for this table instead of running a SELECT.',
+        "--describe",
+    ),
+]
+ColumnsOption = Annotated[
+    list[str] | None,
+    option(
+        "NAMES",
+        "With --describe: comma-separated list of columns to include. Defaults to all columns.",
+        "--columns",
+    ),
+]
+
 
 @command(
     app,
@@ -46,54 +88,51 @@ app = new_app()
     "comity pool --describe visits --by sex --out table1.csv",
     'comity pool "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) FROM visits GROUP BY ALL"',
     'comity pool "SELECT sex, median(days) FROM visits GROUP BY sex" --out days.csv --proof days.proof',
-    statuses=f"{STATUSES[:-1]}; {DEFERRED} a site's answer or a quorum is missing.",
+    statuses=f"{STATUSES} If a site's response or a quorum is missing, the status is {DEFERRED}.",
 )
 def pool(
     at: CommonOptions,
-    sql: Annotated[str, argument("SQL", "One SELECT on one offered table.")] = "",
-    describe: Annotated[
-        str, option("TABLE", "Make a Table 1 of this table, instead of asking a SELECT.", "--describe")
-    ] = "",
-    by: Annotated[str, option("KEY", "Group the Table 1 by this key.", "--by")] = "",
-    columns: Annotated[
-        list[str] | None,
-        option("NAMES", "The columns of the Table 1, with commas between them. Default: all.", "--columns"),
-    ] = None,
+    sql: Annotated[str, argument("SQL", "A single SELECT statement that queries one offered table.")] = "",
+    describe: DescribeOption = "",
+    by: Annotated[str, option("KEY", "With --describe: the key column to group by.", "--by")] = "",
+    columns: ColumnsOption = None,
     tables: Annotated[
-        bool, flag("--tables", "Show the tables, their columns, and the sites that offer them.")
+        bool, flag("--tables", "List the available tables, their columns, and the sites that offer them.")
     ] = False,
-    explain: Annotated[bool, flag("--explain", "Show what each site would run. Nothing is sent.")] = False,
+    explain: Annotated[
+        bool, flag("--explain", "Show what each site would run, without sending the query.")
+    ] = False,
     sites: Annotated[
-        list[str] | None, option("MEMBERS", "Ask only these sites, with commas between them. Default: all.")
+        list[str] | None, option("MEMBERS", "Comma-separated list of sites to query. Defaults to all sites.")
     ] = None,
     partial: Annotated[
-        bool, flag("--partial", "Pool without the sites that give no answer. No figure is exact then.")
+        bool,
+        flag(
+            "--partial",
+            "Pool the available responses even if some sites have not responded. In that case, none of the"
+            " aggregates is exact.",
+        ),
     ] = False,
-    by_site: Annotated[bool, flag("--by-site", "Also show each site's own figures.")] = False,
+    by_site: Annotated[bool, flag("--by-site", "Also show the aggregates for each site.")] = False,
     out: Annotated[
         Path | None, option("FILE", "Write the result to this CSV or Parquet file.", "--out")
     ] = None,
-    proof: Annotated[
-        Path | None,
-        option("FILE", "Write the proof for `comity verify`. It holds each site's answer.", "--proof"),
-    ] = None,
-    asset: Annotated[
-        str,
-        option("NAME", "Also store the result as this governed asset, in COMITY_STORE or `data`.", "--asset"),
+    proof: ProofOption = None,
+    asset: AssetOption = "",
+    purpose: Annotated[
+        str, option("NAME", "Purpose of the query. Defaults to the node's or the coalition's purpose.")
     ] = "",
-    purpose: Annotated[str, option("NAME", "The purpose. Default: that of the node or the coalition.")] = "",
-    wait: Annotated[
-        int, number(0, 3_600, "Seconds to wait for sites that wait or are offline.", "--wait")
-    ] = 0,
+    wait: WaitOption = 0,
     credential: RunCredentialOption = "",
     force: ForceOption = False,
 ) -> None:
-    """Ask all sites that offer a table one question, and pool their answers.
+    """Send a query to every site that offers a table, and pool their responses.
 
-    Only counts and sums about enough persons leave a site. An incomplete count is a range. If a site's whole answer is
-    missing, the command names the site and shows no table. Run it again to collect what has arrived since.
+    Sites send only counts and sums that cover enough people. An incomplete count is shown as a range. If a
+    site's entire response is missing, the command reports that site and does not show a result. Rerun the
+    command to collect any responses that have arrived in the meantime.
 
-    Every member of the coalition can read the SQL. The command needs the extras `tables` and `duckdb`.
+    Every member of the coalition can read your SQL. This command requires the `tables` and `duckdb` extras.
     """
     from comity.node.client import pool_client
 
@@ -123,7 +162,7 @@ def _require_writable(out: Path | None, proof: Path | None, *, force: bool) -> N
     for file in filter(None, (out, proof)):
         require_free(file, force=force)
         if not os.access(file.parent, os.W_OK):
-            raise ConfigError(f"{file} cannot be written: its folder is missing or read-only")
+            raise ConfigError(f"Cannot write {file}, because its directory does not exist or is read-only.")
     from comity.steps.pooling.result_table import require_result_path
 
     if out is not None:
@@ -160,17 +199,22 @@ def _pool(
         outcome = asking.pooled(client, request, say_answer)
     except StepDeferred as exc:
         states = exc.details.values()
-        hint = "Ask the site's operator." if "declined" in states else "Run the command again later."
+        hint = "Contact the site's operator." if "declined" in states else "Rerun the command later."
         if "answered" in states:
-            hint += " To do without these sites, add --partial, or choose the others with --sites."
+            hint += " To continue without these sites, add --partial, or select the other sites with --sites."
         if at.as_json:
             code = next(iter(exc.codes), "not_permitted")
             print_json({"error": {"code": code, "message": str(exc), "hint": hint}, "sites": exc.details})
-        tell(f"{exc}. {hint}")
+        tell(f"{str(exc).removesuffix('.')}. {hint}")
         raise typer.Exit(DEFERRED) from exc
     except StepError as exc:
         raise exc.node_error or Refused(next(iter(exc.codes), "not_permitted"), str(exc)) from exc
-    lines = [f"Recorded as version {short(outcome.version)}. The sites are among its owners."]
+    lines = [
+        (
+            f"Recorded the result as version {short(outcome.version)}. The participating sites are among its"
+            " owners."
+        )
+    ]
     if request.table is not None:
         lines.append(f"Stored as the asset {request.table[0].name}.")
     if out is not None:
@@ -178,9 +222,12 @@ def _pool(
         lines.append(f"Wrote {out}.")
     if proof is not None and outcome.proof is not None:
         asking.write_proof(outcome.proof, proof)
-        lines.append(f"Wrote {proof}. It holds each site's answer, so keep it as confidential as they are.")
         lines.append(
-            f"Check it with: comity verify {word(proof)} --fingerprint {_fingerprint(outcome.proof.bundle)}"
+            f"Wrote {proof}. The proof contains each site's response, so treat it as equally confidential."
+        )
+        lines.append(
+            f"To verify it, run: comity verify {word(proof)} --fingerprint"
+            f" {_fingerprint(outcome.proof.bundle)}"
         )
     show(_as_json(outcome), at.as_json, lambda console: _say(console, outcome, lines, is_cut=out is not None))
 
@@ -209,7 +256,7 @@ def _as_json(outcome: Outcome) -> dict[str, Any]:
 def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> None:
     result = outcome.result
     rows = result.texts[:ROWS_SHOWN] if is_cut else result.texts
-    table(out, result.headings, rows, "The result has no row.")
+    table(out, result.headings, rows, "The result has no rows.")
     if len(rows) < len(result.texts):
         out.print(f"and {len(result.texts) - len(rows):,} more rows")
     out.print("", *result.notes, *lines)
@@ -224,8 +271,8 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str],
     for offer in offered.offers:
         lacked = ", ".join(name for name in compiled.plan.columns if name in offer.lacks)
         reason = offer.ended or (lacked and f"it does not offer {lacked}")
-        approval = f", after an approval by {' and '.join(offer.approvals)}" if offer.approvals else ""
-        gives = f"gives figures about {offer.least_group} persons or more{approval}"
+        approval = f", after approval by {' and '.join(offer.approvals)}" if offer.approvals else ""
+        gives = f"would return aggregates that cover at least {offer.least_group} people{approval}"
         sites[offer.site] = f"would decline: {reason}" if reason else gives
     sites = {site: sites.get(site, "does not offer the table") for site in chosen or sites}
     lines = ["Each site would run:", *(Verbatim(f"  {line}") for line in text.splitlines()), ""]
@@ -236,22 +283,23 @@ def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str],
 
 def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
     if not tables:
-        out.print("No policy in force describes a table for pooled queries: see docs/pool.md.")
+        out.print("No active policy defines a table for pooled queries. See docs/pool.md.")
     for offered in tables:
         terms = offered.terms
         out.print(
-            f"{terms.name}, in {offered.coalition_name}. May ask: {', '.join(terms.askers) or 'all members'}."
+            f"{terms.name}, in {offered.coalition_name}. Can be queried by:"
+            f" {', '.join(terms.askers) or 'all members'}."
         )
         columns = [(terms.person, "", "count(DISTINCT ...)", "")] if terms.person else []
         for column in terms.columns:
             uses = ["group, filter"] if column.key else []
             uses += ["sum, mean, variance"] if column.measure else []
             uses += ["median, histogram"] if column.edges else []
-            uses += [f"group and filter at {', '.join(column.cutoffs)}"] if column.cutoffs else []
+            uses += [f"group and filter at thresholds {', '.join(column.cutoffs)}"] if column.cutoffs else []
             columns.append((column.name, column.type, ", ".join(uses), first_of(column.values)))
-        table(out, ("COLUMN", "TYPE", "USE", "VALUES"), columns, "")
+        table(out, ("COLUMN", "TYPE", "OPERATIONS", "VALUES"), columns, "")
         if terms.person is None:
-            out.print("Each row is one person.")
+            out.print("Each row represents one person.")
         out.print()
         offers = (
             (
@@ -267,11 +315,14 @@ def _say_tables(out: Console, tables: list[OfferedTable]) -> None:
         )
         table(
             out,
-            ("SITE", "LEAST GROUP", "APPROVAL", "LACKS", "ONLY FOR", "DATA CUT", "UNTIL"),
+            ("SITE", "MIN GROUP SIZE", "APPROVAL", "NOT OFFERED", "RESTRICTED TO", "DATA CUT", "EXPIRES"),
             offers,
-            "No site offers it at present.",
+            "No site currently offers this table.",
         )
         for offer in offered.offers:
             if offer.loss_accepted:
-                out.print(f"{offer.site} accepted the loss of its memory at {minute(offer.loss_accepted)}.")
+                out.print(
+                    f"{offer.site} lost its history of earlier responses, and accepted the risk at"
+                    f" {minute(offer.loss_accepted)}."
+                )
         out.print()

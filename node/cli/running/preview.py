@@ -20,7 +20,7 @@ from comity.node.cli.terminal.words import counted, short, when
 if TYPE_CHECKING:
     from comity.node.signing.previews import PreviewContents
 
-app = new_app("preview", "Try a pull request beside production, and remove everything afterwards.")
+app = new_app("preview", "Test a pull request in an isolated preview environment, and clean up afterward.")
 
 HOURS_MAX: Final = 72
 """Hours for which a preview can work at most: a weekend, and the day after it. Then it has to be started again."""
@@ -34,12 +34,15 @@ def start(
     authority_class: ClassesOption,
     asset: AssetsOption = None,
     purpose: PurposesOption = None,
-    hours: Annotated[int, number(1, HOURS_MAX, "Hours for which the preview can work.")] = HOURS_MAX,
+    hours: Annotated[
+        int, number(1, HOURS_MAX, "Number of hours until the preview's credential expires.")
+    ] = HOURS_MAX,
 ) -> None:
-    """Issue a credential with which runs write their own versions of your assets, beside production.
+    """Start a preview, in which runs write their own asset versions separately from production.
 
-    It gives no rights in production, ends by itself, and is held by the key of the node. Runs with the variable
-    COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
+    The command issues a credential for the node's key. The credential grants no rights in production and
+    expires automatically. It is used by runs that set the environment variable COMITY_PREVIEW=NAME, and by
+    Dagster+ branch deployments.
     """
     from comity.node.signing.counterparts import hands_of
     from comity.node.signing.credentials import CredentialOptions, sign_credential
@@ -64,10 +67,10 @@ def start(
     warn(warnings, strict=False)
     done, *_ = [here.deliver(credential, None) for here, (credential, _) in zip(hands, signed, strict=True)]
     value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
-    lines = [f"{realm} can work until {when(body.not_after)}, under credential {short(record.id.hex())}."]
+    lines = [f"{realm} is active until {when(body.not_after)}, using credential {short(record.id.hex())}."]
     if others:
-        lines.append(f"  It has a credential in each of {len(hands)} coalitions.")
-    lines.append(f"  Runs with COMITY_PREVIEW={name} work in it.")
+        lines.append(f"  The preview has a credential in each of {len(hands)} coalitions.")
+    lines.append(f"  To run in this preview, set COMITY_PREVIEW={name}.")
     show_lines(value | {"warnings": warnings}, at.as_json, *lines)
 
 
@@ -75,12 +78,15 @@ def start(
 def accept(
     at: SigningOptions,
     name: NameArgument,
-    days: Annotated[int, number(1, 3_650, "Days for which production may run this code.", "--days")] = 90,
+    days: Annotated[
+        int, number(1, 3_650, "Number of days for which this code may run in production.", "--days")
+    ] = 90,
 ) -> None:
-    """Say that a preview has passed: publish the measurement of its code, with the versions that the code has written.
+    """Mark a preview as passed by publishing its code measurement and the versions it wrote.
 
-    A policy can then permit production only code that has passed. Production's permits name this statement as
-    evidence. The command refuses if something of the preview is undecided, was not materialized, or was invalidated.
+    A policy can then restrict production to code that has passed a preview. Production permits reference this
+    statement as evidence. The command fails if anything in the preview is undecided, was not materialized, or
+    was invalidated.
     """
     from comity.node.signing.previews import passed_preview, realm_named
     from comity.node.signing.reference_values import publisher_warnings, reference_record
@@ -94,9 +100,9 @@ def accept(
     warn(warnings, strict=False)
     value = {"code": trial.code, "assets": list(trial.assets), "warnings": warnings} | done
     assets = ", ".join(trial.assets)
-    lines = [f"{realm} has passed with the code {short(trial.code)}: it materialized {assets}."]
+    lines = [f"{realm} passed with code {short(trial.code)}, which materialized {assets}."]
     if not warnings:
-        lines.append(f"  Production's permits for this code name the record {short(record.id.hex())}.")
+        lines.append(f"  Production permits for this code will reference record {short(record.id.hex())}.")
     show_lines(value, at.as_json, *lines)
 
 
@@ -108,16 +114,17 @@ def end(
         list[Path] | None,
         option(
             "DIR",
-            "A folder of production: `base` of GovernedFilesIOManager, the folder of a DuckDB database, or that of the "
-            "outputs of `comity exec`. May be repeated.",
+            "A production data directory whose preview data should be deleted: the `base` of a"
+            " GovernedFilesIOManager, the directory of a DuckDB database, or an output directory of `comity"
+            " exec`. May be repeated.",
         ),
     ] = None,
-    yes: Annotated[bool, flag("--yes", "End it without asking.")] = False,
+    yes: Annotated[bool, flag("--yes", "Skip the confirmation prompt.")] = False,
 ) -> None:
     """End a preview: revoke its credential, withdraw its undecided intents, and delete its data.
 
-    The command first says what it deletes, and asks on a terminal. It never touches data or rights of production.
-    Records that the preview has signed stay in the log of the node.
+    The command first lists what it will delete and, in a terminal, asks for confirmation. It never changes
+    production data or permissions. Records that the preview signed remain in the node's log.
     """
     from comity.node.signing import previews
 
@@ -136,24 +143,27 @@ def end(
     if not at.as_json:
         _say_end(Console(), realm, left, files, size, named=bool(folder))
     if not yes and at.can_ask:
-        require_yes("End it?")
+        require_yes("End this preview?")
     previews.end(hand, left, at.organization_key)
-    show_lines(value, at.as_json, f"{realm} has ended.")
+    show_lines(value, at.as_json, f"Ended {realm}.")
 
 
 def _say_end(out: Console, realm: str, left: PreviewContents, files: int, size: int, *, named: bool) -> None:
-    out.print(f"The end of {realm}:")
+    out.print(f"Ending {realm} makes these changes:")
     for credential in left.credentials:
-        out.print(f"  credential {short(credential)} is revoked")
+        out.print(f"  revoke credential {short(credential)}")
     for worker in left.workers:
-        out.print(f"  the token of the worker {worker} is revoked")
+        out.print(f"  revoke the token for worker {worker}")
     for intent in left.intents:
-        out.print(f"  intent {short(intent)} is withdrawn")
+        out.print(f"  withdraw intent {short(intent)}")
     for folder in left.folders:
-        out.print(f"  {folder} is deleted")
+        out.print(f"  delete {folder}")
     if left.folders:
-        out.print(f"  in all {counted(files, 'file')}, {counted(size, 'byte')}")
+        out.print(f"  total: {counted(files, 'file')}, {counted(size, 'byte')}")
     if not (left.credentials or left.workers or left.intents or left.folders):
-        out.print("  nothing is left, or no preview of this name was ever started")
+        out.print("  none: the preview has already been cleaned up, or was never started")
     if not named:
-        out.print("  no data are deleted: name the folder of your IO manager with --folder")
+        out.print(
+            "  No data will be deleted. To delete the preview's data, pass your IO manager's directory with"
+            " --folder."
+        )

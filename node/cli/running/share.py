@@ -36,29 +36,36 @@ COLUMNS_SHOWN_MAX: Final = 20
 )
 def share(
     at: CommonOptions,
-    asset: Annotated[str, argument("ASSET", "An own asset whose step returns a table.")] = "",
+    asset: Annotated[
+        str, argument("ASSET", "One of your organization's assets. Its step must return a table.")
+    ] = "",
     to: Annotated[
         list[str] | None,
-        option("MEMBER", "A partner to add as a recipient. Default: all current members. May be repeated."),
+        option(
+            "MEMBER", "A partner to add as a recipient. Defaults to all current members. May be repeated."
+        ),
     ] = None,
-    stop: Annotated[bool, flag("--stop", "End the share at once, or with --to for these partners.")] = False,
+    stop: Annotated[
+        bool, flag("--stop", "Stop sharing immediately. With --to, stop sharing only with those partners.")
+    ] = False,
 ) -> None:
-    """Share an asset with partners through your node. Without an asset, list the shares and who has fetched what.
+    """Share an asset with partners through your node, or list shares and what partners have fetched.
 
-    The share begins with the asset's next version. The node then keeps its rows, and gives them to a partner's step
-    that has a permit. Releases and approvals of the policy still apply. Sharing an asset again adds recipients, who
-    can immediately fetch the versions that the node already stores.
+    Sharing starts with the asset's next version. From then on, the node stores the asset's rows and serves
+    them to any recipient's step that has a permit. The policy's release and approval requirements still
+    apply. Sharing an asset again adds recipients, who can immediately fetch the versions that the node
+    already stores. If you omit ASSET, the command lists the existing shares.
 
-    With --to, recipients need your consent to pass the data, or anything derived from it, on to other members. Their
-    nodes enforce this. Sharing the asset again without --to lifts the restriction.
+    With --to, recipients need your consent to pass the data, or anything derived from it, on to other
+    members. Their nodes enforce this. Sharing the asset again without --to lifts the restriction.
 
-    The node has to run.
+    The node must be running.
     """
     from comity.node.client import NodeClient, share_client
     from comity.node.client.share_forms import ShareForm
 
     if not asset and (to or stop):
-        raise ConfigError("--to and --stop need an asset: comity share ASSET")
+        raise ConfigError("--to and --stop require an asset:", command="comity share ASSET")
     client = NodeClient.of_home(at.hand().home.path, "operator").within(at.coalition)
     if asset:
         states = share_client.change_share(client, ShareForm(asset, to or [], stop))
@@ -66,8 +73,8 @@ def share(
         states = share_client.shares(client)
     lines = [line for state in states for line in ("", *_lines(state))][1:]
     if stop:
-        lines.append("Partners keep what they have fetched.")
-    nothing = ["You share nothing. Begin with `comity share ASSET`."]
+        lines.append("Partners keep any data that they have already fetched.")
+    nothing = ["You are not sharing any assets. To share one, run `comity share ASSET`."]
     incoming = [] if asset else list(_format_incoming(at.hand().home))
     show_lines(msgspec.to_builtins(states), at.as_json, *lines or nothing, *incoming)
 
@@ -80,7 +87,7 @@ def _format_incoming(home: Home) -> Iterator[str]:
     by_asset = index_terms(map(read_partner_shares, home.coalitions()))
     assets = sorted(by_asset.keys() & shared_by_partners(home))
     if assets:
-        yield from ("", "Partners' shares:")
+        yield from ("", "Shared by partners:")
     for asset in assets:
         terms = by_asset[asset]
         status = "shared with you" if terms.is_shared else "no longer shared with you"
@@ -103,15 +110,24 @@ def _lines(state: ShareState) -> Iterator[str]:
     yield f"{_name(state)} is shared with {members} in {state.coalition}, since {minute(state.since)}."
     yield from (f"  {line}" for line in _columns(state))
     if state.has_file:
-        yield f"  The node has version {state.generation}, and keeps {state.bytes_kept:,} bytes of this asset."
-        yield "  Recipients that you add can fetch this version, too."
+        yield (
+            f"  The node has version {state.generation}, and stores {state.bytes_kept:,} bytes for this"
+            " asset."
+        )
+        yield "  Any recipients you add can also fetch this version."
     elif state.bytes_kept:
-        yield f"  The node has no file of the newest version. It keeps {state.bytes_kept:,} bytes of other versions,"
+        yield (
+            f"  The node has no file for the latest version. It stores {state.bytes_kept:,} bytes of other"
+            " versions,"
+        )
         yield "  which partners may still fetch."
     else:
-        yield "  The share begins with the next version: materialize the asset."
+        yield "  Sharing starts with the next version. Materialize the asset to create one."
     if state.is_restricted:
-        yield "  Recipients need your consent to pass this data on to other members. This relies on their nodes."
+        yield (
+            "  Recipients need your consent to pass this data on to other members. Enforcement relies on"
+            " their nodes."
+        )
     else:
         yield "  This share does not restrict onward sharing. To restrict it, use --to."
     yield from (f"  Missing: {sentence}" for sentence in state.missing)
@@ -130,19 +146,22 @@ def _columns(state: ShareState) -> Iterator[str]:
     if len(state.columns) > COLUMNS_SHOWN_MAX:
         columns += f" and {len(state.columns) - COLUMNS_SHOWN_MAX:,} more (see --json)"
     if state.is_closed:
-        yield f"Columns that leave: {columns or 'none yet'}."
+        yield f"Exported columns: {columns or 'none yet'}."
         return
     yield (
-        f"Columns that leave: {columns}, and any new one."
+        f"Exported columns: {columns}, and any columns added later."
         if columns
-        else "Every column leaves that no rule withholds."
+        else "All columns are exported unless a rule withholds them."
     )
-    yield f"No `keep` lists them. To close the export, run `comity policy review --coalition {word(state.coalition)}`."
+    yield (
+        "This export has no `keep` allowlist. To add one, run `comity policy review --coalition"
+        f" {word(state.coalition)}`."
+    )
 
 
 def _fetched(recipient: ShareRecipient) -> str:
     if not recipient.fetched:
-        return "has fetched nothing"
+        return "has not fetched anything yet"
     partition = f" of partition {recipient.fetched_partition}" if recipient.fetched_partition else ""
     return (
         f"last fetched version {recipient.fetched_generation}{partition}, at {minute(recipient.fetched_at)}"
