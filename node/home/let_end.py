@@ -1,4 +1,4 @@
-"""Reads and writes the ids of the things that the operator lets end (`comity renew --let-end`). Nothing is revoked."""
+"""Stores the IDs of the items that the operator lets expire (`comity renew --let-expire`). Nothing is revoked."""
 
 from __future__ import annotations
 

@@ -76,7 +76,9 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
                 "This organization is not a member in the coalition's latest epoch. If that is expected,"
                 " confirm it by running:"
             )
-            leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
+            leave = (
+                f"comity coalition leave --immediately --coalition {word(names[place])} --home {home.word}"
+            )
             merged.append(warning("membership", text, leave, about=f"in {names[place]}"))
     return sorted(dict.fromkeys(merged), key=lambda finding: CHECKS.index(finding.check))
 

@@ -1,4 +1,4 @@
-"""`comity lineage carry`: notes at each version in a successor coalition its foreign lineage in the old coalition.
+"""`comity lineage link`: notes at each version in a successor coalition its foreign lineage in the old coalition.
 
 The two coalitions share no keys and no votes, so the old records do not count in the new one. The note says which
 version of the old coalition has the same content. Anybody who has a bundle of that version and the old roots can check

@@ -15,7 +15,7 @@ def _listed(text: str) -> frozenset[str]:
 
 NEED_COALITION: Final = _listed(
     """audit, usage, node prune, coalition admit, coalition dismiss, coalition leave, coalition rekey, coalition roots,
-    coalition show, coalition succeed, coalition upgrade, coalition withdraw, credential issue, lineage carry,
+    coalition show, coalition create-successor, coalition upgrade, coalition withdraw, credential issue, lineage link,
     lineage export, lineage show, owner-policy publish, policy publish, policy review, policy test, preview accept,
     reference endorse, reference publish, reference withdraw, release approve, release show, release withdraw,
     transition publish, transition withdraw, verification list, verification withdraw, waive"""

@@ -158,7 +158,7 @@ class Owner:
         if all(0 < row["requests_max"] < wish.requests_max for row in rows):
             beyond.append("--requests-per-day")
         if all(0 < row["rows_max"] < wish.rows_max for row in rows):
-            beyond.append("--rows-per-answer")
+            beyond.append("--max-rows")
         if beyond:
             raise ConfigError(
                 f"These options exceed the current permissions of {rows[0]['subject']}: {', '.join(beyond)}."

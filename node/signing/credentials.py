@@ -48,7 +48,7 @@ _OPTIONS: Final[Mapping[str, str]] = {
     "actions": "--action",
     "assets": "--asset",
     "purposes": "--purpose",
-    "realms": "--realm",
+    "realms": "--environment",
 }
 """The options that limit a credential, by its fields."""
 
@@ -245,7 +245,7 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
         for field, option in _OPTIONS.items()
         if widened(replace(before, **{field: getattr(body, field)}), above)
     ]
-    for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--rows-per-answer")):
+    for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--max-rows")):
         if getattr(before, field) and not getattr(body, field):
             lost.append(f"{option} {getattr(before, field)}")
     return [

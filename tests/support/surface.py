@@ -118,7 +118,7 @@ def _within(old: str, new: str) -> bool:
 
 
 def command_surface() -> Surface:
-    """All commands that help shows, with their options by each spelling and their arguments by number."""
+    """All commands, including hidden aliases, with their options by each spelling and their arguments by number."""
     return dict(_commands("comity", commands()))
 
 
@@ -143,8 +143,7 @@ def _commands(name: str, command: Any) -> Iterator[tuple[str, dict[str, set[str]
         parts[parameter.opts[0]] = words
     yield name, parts
     for word, below in getattr(command, "commands", {}).items():
-        if not below.hidden:
-            yield from _commands(f"{name} {word}", below)
+        yield from _commands(f"{name} {word}", below)
 
 
 def _words(hint: Any) -> Iterator[str]:

@@ -269,7 +269,7 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         if verb == "narrow" and narrowing == Narrowing():
             raise ConfigError(
                 "Specify at least one restriction: --read, --asset, --read-only, --purpose, --days,"
-                " --requests-per-day, or --rows-per-answer."
+                " --requests-per-day, or --max-rows."
             )
         _reissue(at, name, key, narrowing, wait, is_suspended=verb == "resume")
 
@@ -291,7 +291,7 @@ _add_reissuing_command(
     " change.\n\nThe agent's current credential is suspended and replaced by a more restrictive one from"
     " the same delegator. The results of any work in progress are discarded.",
     "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
-    "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --rows-per-answer 20",
+    "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --max-rows 20",
 )
 
 

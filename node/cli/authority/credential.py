@@ -102,7 +102,10 @@ PurposesOption = Annotated[
 RealmsOption = Annotated[
     list[str] | None,
     option(
-        "REALM", "Environment in which the credential is valid: production or preview/NAME. Can be repeated."
+        "ENV",
+        "Environment in which the credential is valid: production or preview/NAME. Can be repeated.",
+        "--environment",
+        "--realm",
     ),
 ]
 WaitOption = Annotated[
@@ -132,7 +135,14 @@ RequestsOption = Annotated[
     ),
 ]
 RowsOption = Annotated[
-    int, number(0, 10_000, "Maximum number of rows per query result through `comity mcp`.")
+    int,
+    number(
+        0,
+        10_000,
+        "Maximum number of rows per query result through `comity mcp`.",
+        "--max-rows",
+        "--rows-per-answer",
+    ),
 ]
 PreviousOption = Annotated[
     str, option("CREDENTIAL", "An earlier credential for the same subject that the new credential replaces.")

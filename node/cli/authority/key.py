@@ -42,7 +42,7 @@ NewOption = Annotated[
 WhoseArgument = Annotated[
     str,
     argument(
-        "WHOSE",
+        "SUBJECT",
         "The key to replace: `node` for this node's key, a subject as shown by `comity credential list`, or"
         " the path to a public key file.",
     ),
@@ -145,6 +145,7 @@ def renew_keys(
             "Re-sign this record with the current organization key, if the key that signed it has been"
             " removed. Can be repeated. Pass `all` to re-sign all such records, but only if no one else had"
             " access to the removed key.",
+            "--re-sign",
             "--again",
         ),
     ] = None,
@@ -155,8 +156,8 @@ def renew_keys(
     The node keeps using its old key until you restart it. Run this command periodically, and after any
     configuration version (epoch) that removes one of your organization keys.
 
-    Records signed with a removed key are listed, but they are re-signed only if you select them with --again,
-    because an attacker may have signed some of them. With --again, the node keeps its current key if that key
+    Records signed with a removed key are listed, but they are re-signed only if you select them with --re-sign,
+    because an attacker may have signed some of them. With --re-sign, the node keeps its current key if that key
     is still certified.
 
     If the node's disk was reverted to an earlier state, rotating the key allows the node to sign again. This
@@ -316,7 +317,7 @@ def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
         named = "" if hand.home.devices.exists() else " --organization-key FILE"
         out.print(
             "  To re-sign a record that you recognize as yours, run:",
-            f"    comity key renew --home {hand.home.word}{named} --again ID",
+            f"    comity key renew --home {hand.home.word}{named} --re-sign ID",
         )
     if renewed.revocations:
         out.print(

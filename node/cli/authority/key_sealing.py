@@ -24,7 +24,9 @@ app = new_app()
 
 @command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
 def seal(
-    place: Annotated[str, argument("PLACE", "A store's `base` directory, or the location of an exchange.")],
+    place: Annotated[
+        str, argument("LOCATION", "A store's `base` directory, or the location of an exchange.")
+    ],
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -54,7 +56,7 @@ def seal(
 @command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
 def unseal(
     folder: Annotated[
-        str, argument("FOLDER", "Your store's `base` directory. Make sure that partners cannot read it.")
+        str, argument("DIR", "Your store's `base` directory. Make sure that partners cannot read it.")
     ],
     backup: Annotated[
         Path | None,

@@ -1,4 +1,4 @@
-"""`comity key share` and `comity key take`: one key for the pseudonyms of several owners."""
+"""`comity key share` and `comity key import`: one key for the pseudonyms of several owners."""
 
 from __future__ import annotations
 
@@ -65,11 +65,11 @@ def share(
         at.as_json,
         f"Wrote key {key_id(key).hex()} for purpose {purpose} to {out}. Create a new backup of the node.",
         "Each of the other owners must import the key and then delete the file:",
-        f"  comity key take {word(out.name)}",
+        f"  comity key import {word(out.name)}",
     )
 
 
-@command(app, "take", "comity key take study.key")
+@command(app, "import", "comity key import study.key", former="take")
 def take(
     at: CommonOptions,
     file: Annotated[

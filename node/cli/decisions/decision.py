@@ -65,8 +65,8 @@ def list_decisions(at: ListOptions) -> None:
     app,
     "show",
     "comity decision show DECISION",
-    "comity decision show INTENT --working",
-    "comity decision show VOTE --working --json",
+    "comity decision show INTENT --trace",
+    "comity decision show VOTE --trace --json",
 )
 def show_decision(
     at: CommonOptions,
@@ -76,16 +76,17 @@ def show_decision(
     working: Annotated[
         bool,
         flag(
-            "--working",
+            "--trace",
             "Re-evaluate every vote and show its evaluation trace: credentials, evidence, approvals,"
             " weights, rules, inputs, and adverse records such as revocations. With this option, you can"
             " also pass the ID of an undecided intent or a single vote.",
+            former="--working",
         ),
     ] = False,
 ) -> None:
     """Show a decision, including its votes and the reasons for them.
 
-    With --working, the command exits with status 1 if a vote differs from this node's re-evaluation or cannot
+    With --trace, the command exits with status 1 if a vote differs from this node's re-evaluation or cannot
     be re-evaluated.
     """
     hand = at.hand()

@@ -1,4 +1,4 @@
-"""The evaluation traces of votes, as `comity decision show --working` prints them. `--json` has the codes."""
+"""The evaluation traces of votes, as `comity decision show --trace` prints them. `--json` has the codes."""
 
 from __future__ import annotations
 

@@ -80,10 +80,11 @@ ReversibleOption = Annotated[
 IsolatesOption = Annotated[
     bool | None,
     typer.Option(
+        "--isolated/--not-isolated",
         "--apart/--not-apart",
         help=(
             "Whether to assume that the output store can write a result to an isolated location that"
-            " readers don't see. Defaults to --apart."
+            " readers don't see. Defaults to --isolated."
         ),
         show_default=False,
     ),

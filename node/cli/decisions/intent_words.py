@@ -108,7 +108,7 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
     if store_supposed and answer.outcome != "ungoverned":
         out.print(
             "  assuming a store that retains versions and can isolate results (change with --irreversible"
-            " or --not-apart)"
+            " or --not-isolated)"
         )
     if answer.inputs_supposed:
         out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")

@@ -259,7 +259,7 @@ def rekey(
             named = "" if devices else " --organization-key FILE"
             out_.print(f"  comity key renew --home {hand.home.word}{named}")
             out_.print(
-                "If no one else had access to the old key, add --again all. Otherwise, the command lists"
+                "If no one else had access to the old key, add --re-sign all. Otherwise, the command lists"
                 " the records for you to review."
             )
             if hand.home.has_several:
@@ -287,7 +287,7 @@ def dismiss(
 
     If the coalition uses ballots, the other members can approve the change without the affected member. If
     that member does not respond, it is counted as voting no. Without ballots, the affected member must also
-    sign. If it refuses, create a successor coalition with `comity coalition succeed`.
+    sign. If it refuses, create a successor coalition with `comity coalition create-successor`.
     """
     _draft_without(at, member, out, force=force)
 
@@ -297,7 +297,7 @@ def dismiss(
     "leave",
     "comity coalition leave --out next.toml",
     "comity coalition propose next.toml",
-    "comity coalition leave --coalition study --at-once",
+    "comity coalition leave --coalition study --immediately",
 )
 def leave(
     at: SigningOptions,
@@ -306,16 +306,17 @@ def leave(
     at_once: Annotated[
         bool,
         flag(
-            "--at-once",
+            "--immediately",
             "Stop participating immediately, without a new configuration version. The node must belong to"
             " at least one other coalition.",
+            former="--at-once",
         ),
     ] = False,
 ) -> None:
     """Leave a coalition by drafting a configuration version (epoch) that removes your organization.
 
     The other members sign the draft like any other change, and your node keeps participating until it takes
-    effect. With --at-once, your node stops voting in the coalition immediately, and the other members treat
+    effect. With --immediately, your node stops voting in the coalition immediately, and the other members treat
     it as unresponsive until they dismiss you. In both cases, your node retains its records.
     """
     if at_once:
@@ -333,7 +334,7 @@ def _leave_at_once(at: CommonOptions) -> None:
     file = hand.coalition()
     if not any(held.home != hand.home and held.belonging.part == "member" for held in memberships(hand.home)):
         raise ConfigError(
-            f"Cannot leave {file.name} with --at-once, because it is this node's only coalition. To stop"
+            f"Cannot leave {file.name} with --immediately, because it is this node's only coalition. To stop"
             " participating, stop the node."
         )
     write_file(hand.home.left, b"")
@@ -364,7 +365,8 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
             out_.print(
                 f"This coalition does not use ballots, so {member} must sign its own dismissal.",
                 "If it won't sign, the remaining members can continue in a successor coalition:",
-                f"  comity coalition succeed {word(hand.home.coalition)} --card CARD --card CARD --home NEW-HOME",
+                f"  comity coalition create-successor {word(hand.home.coalition)} --card CARD --card CARD"
+                " --home NEW-HOME",
             )
 
     show(value, at.as_json, say)
@@ -372,9 +374,11 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
 
 @command(
     app,
-    "succeed",
-    "comity coalition succeed OLD-HOME/coalition.toml --card north/card.toml --card south/card.toml --home north",
+    "create-successor",
+    "comity coalition create-successor OLD-HOME/coalition.toml --card north/card.toml --card south/card.toml"
+    " --home north",
     "comity coalition sign coalition.toml --home OTHER-HOME",
+    former="succeed",
 )
 def succeed(
     at: SigningOptions,

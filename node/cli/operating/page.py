@@ -11,11 +11,16 @@ from comity.node.cli.terminal.output import show_lines
 app = new_app()
 
 
-@command(app, "page", "comity page", "comity page --look-only", "comity page --home HOME")
+@command(app, "page", "comity page", "comity page --read-only", "comity page --home HOME")
 def page(
     at: CommonOptions,
     look_only: Annotated[
-        bool, flag("--look-only", "Grant read-only access, so that the browser cannot submit signed records.")
+        bool,
+        flag(
+            "--read-only",
+            "Grant read-only access, so that the browser cannot submit signed records.",
+            former="--look-only",
+        ),
     ] = False,
 ) -> None:
     """Print a login link for the web UI, which shows waiting steps, decisions, and connected members.

@@ -12,7 +12,9 @@ from comity.protocol.errors import ConfigError
 app = new_app()
 
 
-@command(app, "renew", "comity renew", "comity renew officer/1 visits --yes", "comity renew --let-end etl-1")
+@command(
+    app, "renew", "comity renew", "comity renew officer/1 visits --yes", "comity renew --let-expire etl-1"
+)
 def renew(
     at: SigningOptions,
     names: Annotated[
@@ -25,7 +27,11 @@ def renew(
     ] = None,
     let_end: Annotated[
         bool,
-        flag("--let-end", "Silence expiration warnings for the specified items instead of renewing them."),
+        flag(
+            "--let-expire",
+            "Silence expiration warnings for the specified items instead of renewing them.",
+            former="--let-end",
+        ),
     ] = False,
     key: Annotated[
         Path | None,
@@ -52,11 +58,11 @@ def renew(
 
     if check and (yes or let_end or names):
         raise ConfigError(
-            "--check only lists items, so it cannot be combined with item names, --let-end, or --yes."
+            "--check only lists items, so it cannot be combined with item names, --let-expire, or --yes."
         )
     if let_end and not names:
         raise ConfigError(
-            "--let-end requires the ID or name of at least one item. To list expiring items, run:",
+            "--let-expire requires the ID or name of at least one item. To list expiring items, run:",
             command="comity renew --check",
         )
     renew_endings(at, names or [], key, lets_end=let_end, check=check, yes=yes)

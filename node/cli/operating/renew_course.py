@@ -263,7 +263,7 @@ def _say_result(out: Console, rows: Sequence[_Row], *, has_acted: bool, is_runni
                 f"  {renewal_command(replace(ending, is_default=False), row.hand.home)}",
             )
     if any(row.problem or (row.action == "none" and not row.ending.is_default) for row in rows):
-        out.print("If an item is no longer needed, you can let it expire:", "  comity renew --let-end ID")
+        out.print("If an item is no longer needed, you can let it expire:", "  comity renew --let-expire ID")
     if not has_acted and any(row.action != "none" for row in rows):
         out.print("Nothing was changed. Run `comity renew` in an interactive terminal, or add --yes.")
     if not is_running and any(row.is_done for row in rows):

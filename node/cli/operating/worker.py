@@ -47,7 +47,7 @@ VariablesFileOption = Annotated[
     app,
     "issue",
     "comity worker issue etl-1 --asset 'reports/**' --asset released --out worker.env",
-    "comity worker issue trial --asset '**' --realm preview/trial --days 7",
+    "comity worker issue trial --asset '**' --environment preview/trial --days 7",
     "comity worker issue a1 --agent --out agent.env",
 )
 def issue(
@@ -56,7 +56,13 @@ def issue(
     asset: AssetsOption = None,
     agent: AgentOption = False,
     realm: Annotated[
-        str, option("REALM", "Environment that the worker runs in: production or preview/NAME.")
+        str,
+        option(
+            "ENV",
+            "Environment that the worker runs in: production or preview/NAME.",
+            "--environment",
+            "--realm",
+        ),
     ] = "production",
     days: Annotated[int, number(1, 3_650, "Number of days until the token expires.")] = 90,
     out: VariablesFileOption = None,

@@ -385,7 +385,7 @@ def _why_left_out(version: dict[str, str]) -> str:
     return f"{named(version['name'])} ({short(version['actuation'])}) was skipped: {version['why']}"
 
 
-@command(app, "carry", "comity lineage carry OLD-DIR --home NEW-DIR")
+@command(app, "link", "comity lineage link OLD-DIR --home NEW-DIR", former="carry")
 def carry(
     at: SigningOptions,
     old: Annotated[Path, argument("OLD-DIR", "Your organization's node directory for the old coalition.")],

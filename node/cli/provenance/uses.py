@@ -34,7 +34,7 @@ app = new_app()
     "uses",
     "comity uses patients --since 2026-01-31",
     "comity uses clinic.example/partner_export --json",
-    "comity uses patients --made",
+    "comity uses patients --downstream",
     in_each=True,
 )
 def uses(
@@ -52,9 +52,10 @@ def uses(
     made: Annotated[
         bool,
         flag(
-            "--made",
+            "--downstream",
             "Instead of uses, list the assets derived directly or indirectly from this asset, and show"
             " which are out of date.",
+            former="--made",
         ),
     ] = False,
 ) -> None:

@@ -47,7 +47,7 @@ AssetOption = Annotated[
 @command(
     app,
     "publish",
-    "comity transition publish --type trust --tier-to 0 --asset institute.example/pooled --days 30",
+    "comity transition publish --type trust --min-tier 0 --asset institute.example/pooled --days 30",
     "comity transition publish --type cross --to COALITION-ID --asset institute.example/report",
 )
 def publish_transition(
@@ -61,7 +61,14 @@ def publish_transition(
         str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
     ] = "",
     tier_to: Annotated[
-        int, number(0, 3, "With --type trust: the lowest trust tier at which the data may be processed.")
+        int,
+        number(
+            0,
+            3,
+            "With --type trust: the lowest trust tier at which the data may be processed.",
+            "--min-tier",
+            "--tier-to",
+        ),
     ] = 0,
     days: DaysOption = 90,
     strict: StrictOption = False,

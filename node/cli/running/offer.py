@@ -1,4 +1,4 @@
-"""`comity offer`: a site offers or withdraws a table for pooled queries, sees what has left, and uses `--let-go`."""
+"""`comity offer`: offer or withdraw a table for pooled queries, review responses, and release withheld aggregates."""
 
 from __future__ import annotations
 
@@ -99,6 +99,7 @@ LetGo = Annotated[
         "QUERY",
         "For approvers: release the aggregates for this query that were withheld because they could be"
         " compared with earlier responses.",
+        "--release-withheld",
         "--let-go",
     ),
 ]
@@ -134,6 +135,8 @@ LeastGroupOption = Annotated[
         0,
         1_000_000,
         "Minimum group size. Use this to set a higher minimum than the table definition requires.",
+        "--min-group-size",
+        "--least-group",
     ),
 ]
 AcceptLossOption = Annotated[
@@ -156,7 +159,7 @@ SourceArgument = Annotated[str, argument("SOURCE", "The CSV file, Parquet file, 
     "offer",
     "comity offer visits.csv --cut",
     "comity offer stays.parquet --as visits --column sex=gender --value sex:F=female --value sex:M=male",
-    "comity offer visits --as visits --least-group 10 --approval data-protection-officer",
+    "comity offer visits --as visits --min-group-size 10 --approval data-protection-officer",
     "comity offer",
     "comity offer --show QUERY",
     "comity offer --withdraw visits",
@@ -174,7 +177,10 @@ def offer(
     least_group: LeastGroupOption = 0,
     approval: ApprovalOption = "",
     asker: Annotated[
-        list[str] | None, option("MEMBER", "Only respond to queries from this member. May be repeated.")
+        list[str] | None,
+        option(
+            "MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"
+        ),
     ] = None,
     per_day: PerDayOption = 0,
     days: DaysOption = 365,
@@ -187,11 +193,13 @@ def offer(
     ] = "",
     accept_loss: AcceptLossOption = "",
     yes: Annotated[
-        bool, flag("--yes", "With --accept-loss or --let-go: skip the confirmation prompt.")
+        bool, flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
     ] = False,
     let_go: LetGo = "",
-    key: Annotated[Path | None, option("FILE", "With --let-go: your private key.", "--key")] = None,
-    credential: Annotated[str, option("CREDENTIAL", "With --let-go: your credential.", "--credential")] = "",
+    key: Annotated[Path | None, option("FILE", "With --release-withheld: your private key.", "--key")] = None,
+    credential: Annotated[
+        str, option("CREDENTIAL", "With --release-withheld: your credential.", "--credential")
+    ] = "",
 ) -> None:
     """Offer a table for your coalition's pooled queries, or list offers and queries.
 
@@ -206,7 +214,9 @@ def offer(
     from comity.node.client.pool_forms import OfferForm
 
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
-        raise ConfigError("Specify only one of SOURCE, --show, --withdraw, --accept-loss, or --let-go.")
+        raise ConfigError(
+            "Specify only one of SOURCE, --show, --withdraw, --accept-loss, or --release-withheld."
+        )
     if not source and any(
         (name, cut, column, value, without, encoding, time_zone, least_group, approval, asker, per_day)
     ):
@@ -255,9 +265,9 @@ def _dropped_options(before: OfferEntry, now: OfferEntry) -> list[str]:
     """The options by which an earlier offer was stricter."""
     options = [f"--approval {word(name)}" for name in before.approvals if name not in now.approvals]
     if before.least_group > now.least_group:
-        options.append(f"--least-group {before.least_group}")
+        options.append(f"--min-group-size {before.least_group}")
     if not now.askers:
-        options += (f"--asker {member}" for member in before.askers)
+        options += (f"--requester {member}" for member in before.askers)
     options += (f"--without {word(name)}" for name in before.lacks if name not in now.lacks)
     return [*options, "--cut"] if before.cut and not now.cut else options
 
@@ -525,7 +535,7 @@ def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credentia
 
     if key is None or not credential:
         raise ConfigError(
-            "--let-go requires the --key and --credential of a person who is allowed to approve responses."
+            "--release-withheld requires the --key and --credential of a person who is allowed to approve responses."
         )
     if not asked.answer:
         raise ConfigError("Your organization has no response to that query.")

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final, ParamSpec, cast
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.command_list import FRONT, GROUPS, meant_by
@@ -41,7 +41,12 @@ def new_app(name: str = "", text: str = "") -> typer.Typer:
 
 
 def command(
-    group: typer.Typer, name: str, *examples: str, statuses: str = STATUSES, in_each: bool = False
+    group: typer.Typer,
+    name: str,
+    *examples: str,
+    statuses: str = STATUSES,
+    in_each: bool = False,
+    former: str = "",
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Add a command to a group. Errors of the command become a message and an exit status.
 
@@ -49,15 +54,33 @@ def command(
         examples: command lines, for its help.
         statuses: what its exit status says, for its help.
         in_each: whether the command answers people for each coalition, if several could be meant.
+        former: an earlier name of the command. It still works, but is not listed in help.
     """
     listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def add(function: Callable[P, None]) -> Callable[P, None]:
         run = _with_options_and_errors(_in_each(function) if in_each else function)
-        group.command(name, epilog=f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}")(run)
+        epilog = f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}"
+        group.command(name, cls=_CommandWithAliases, epilog=epilog)(run)
+        if former:
+            group.command(former, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
         return run
 
     return add
+
+
+class _CommandWithAliases(TyperCommand):
+    """A command whose help shows only the first name of each option. Any other names are from earlier releases."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        names = [(parameter, parameter.opts, parameter.secondary_opts) for parameter in self.params]
+        for parameter, positive, negative in names:
+            parameter.opts, parameter.secondary_opts = positive[:1], negative[:1]
+        try:
+            super().format_help(ctx, formatter)
+        finally:
+            for parameter, positive, negative in names:
+                parameter.opts, parameter.secondary_opts = positive, negative
 
 
 def skip_unnamed(group: typer.Typer, words: Sequence[str]) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def option(metavar: str, text: str, *names: str) -> Any:
-    """An option with a value. Without `names` it has the name of its parameter."""
+    """Declare an option with a value. `names` are its name, which defaults to the parameter's, and hidden aliases."""
     return typer.Option(*names, metavar=metavar, help=text)
 
 
@@ -27,9 +27,9 @@ def number(least: float, most: float, text: str, *names: str, metavar: str | Non
     return typer.Option(*names, min=least, max=most, metavar=metavar, help=text)
 
 
-def flag(name: str, text: str) -> Any:
-    """An option without a value."""
-    return typer.Option(name, help=text)
+def flag(name: str, text: str, *, former: str = "") -> Any:
+    """Declare an option without a value. `former` is an earlier name that still works, but is not shown in help."""
+    return typer.Option(name, *filter(None, [former]), help=text)
 
 
 def argument(metavar: str, text: str) -> Any:
@@ -240,7 +240,7 @@ class ListOptions(CommonOptions):
     outcome: Annotated[
         str,
         option(
-            "WORD",
+            "STATUS",
             "Only show entries with this status (as displayed in the list) or outcome (execute, restrict,"
             " defer, or refuse). For a partner's intent that has not been decided yet, your organization's"
             " vote is used as the outcome.",

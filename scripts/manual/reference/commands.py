@@ -24,8 +24,8 @@ This page contains the help for every command, grouped as in `comity --help-all`
 [common options](#common-options), [exit statuses](#exit-status), and [environment variables](#environment-variables)
 are described at the end.
 
-Wherever a command accepts an ID, you can pass a prefix of at least six characters. `comity observe` is the former name
-of `comity audit-mode` and still works as an alias."""
+Wherever a command accepts an ID, you can pass a prefix of at least six characters. Commands and options that have been
+renamed still accept their former names, which are listed in the changelog."""
 _OUTPUT: Final = """\
 With `--json`, a command that fails prints `{"error": {"code", "message", "hint"}}` on a single line. The `code` is
 stable, so scripts can rely on it. The `message` and `hint` are human-readable and are also written to standard error.
@@ -73,7 +73,8 @@ def _section(name: str, command: Any, level: str) -> Iterator[str]:
     yield from map(_text, command.help.split("\n\n"))
     if hasattr(command, "commands"):
         for word, subcommand in command.commands.items():
-            yield from _section(f"{name} {word}", subcommand, f"{level}#")
+            if not subcommand.hidden:
+                yield from _section(f"{name} {word}", subcommand, f"{level}#")
         return
     usage = [_usage(param) for param in command.params if param.required or _is_argument(param)]
     yield f"```text\n{' '.join([name, '[OPTIONS]', *usage])}\n```"
@@ -103,7 +104,7 @@ def _usage(parameter: Any) -> str:
         if name.startswith("["):
             return name
         return (name if parameter.required else f"[{name}]") + ("" if parameter.nargs == 1 else "...")
-    names = ", ".join([*parameter.opts, *parameter.secondary_opts])
+    names = ", ".join([*parameter.opts[:1], *parameter.secondary_opts[:1]])
     if parameter.is_flag:
         return names
     return f"{names} {parameter.metavar or ('N' if _range(parameter) else parameter.opts[0].lstrip('-').upper())}"

@@ -50,8 +50,8 @@ def commands() -> Iterator[tuple[tuple[str, ...], Any]]:
     yield from walk((), typer.main.get_command(app))
 
 
-COMMANDS = [(words, command) for words, command in commands() if words[0] != "observe"]
-"""Without the former name of `audit-mode`."""
+COMMANDS = [(words, command) for words, command in commands() if words[0] != "observe" and not command.hidden]
+"""Without the former names of commands."""
 PROMISED = """
     node init | node start | node status | coalition new | coalition sign | coalition show | coalition join
     | coalition admit | coalition merge | coalition roots

@@ -1,0 +1,57 @@
+"""Renamed commands and options keep their former names as hidden aliases."""
+
+import re
+
+import pytest
+
+from command_line import comity, commands
+
+OPTIONS = [
+    ("offer", "--least-group", "--min-group-size"),
+    ("offer", "--asker", "--requester"),
+    ("offer", "--let-go", "--release-withheld"),
+    ("decision show", "--working", "--trace"),
+    ("intent explain", "--apart", "--isolated"),
+    ("intent explain", "--not-apart", "--not-isolated"),
+    ("uses", "--made", "--downstream"),
+    ("credential issue", "--realm", "--environment"),
+    ("credential issue", "--rows-per-answer", "--max-rows"),
+    ("agent narrow", "--rows-per-answer", "--max-rows"),
+    ("worker issue", "--realm", "--environment"),
+    ("renew", "--let-end", "--let-expire"),
+    ("page", "--look-only", "--read-only"),
+    ("key renew", "--again", "--re-sign"),
+    ("coalition leave", "--at-once", "--immediately"),
+    ("transition publish", "--tier-to", "--min-tier"),
+]
+
+
+def find_command(name):
+    command = commands()
+    for word in name.split():
+        command = command.commands[word]
+    return command
+
+
+@pytest.mark.parametrize(("name", "former", "current"), OPTIONS)
+def test_former_option_is_accepted_but_not_shown(name, former, current, monkeypatch):
+    monkeypatch.setattr("typer.rich_utils.MAX_WIDTH", 200)
+    shown = re.findall(r"--[a-z-]+", comity(*name.split(), "--help").output)
+    assert current in shown
+    assert former not in shown
+    spellings = [
+        names for option in find_command(name).params for names in (option.opts, option.secondary_opts)
+    ]
+    assert [current, former] in spellings
+
+
+@pytest.mark.parametrize(
+    ("group", "former", "current"),
+    [("key", "take", "import"), ("lineage", "carry", "link"), ("coalition", "succeed", "create-successor")],
+)
+def test_former_command_is_accepted_but_not_listed(group, former, current):
+    listed = re.findall(r"^│ (\S+)", comity(group, "--help").output, re.MULTILINE)
+    assert current in listed
+    assert former not in listed
+    old, new = (find_command(f"{group} {name}").callback for name in (former, current))
+    assert old.__wrapped__ is new.__wrapped__
