@@ -1,6 +1,6 @@
-# Alert rules for Prometheus, on the metrics in docs/reference/metrics.md. Scrape the nodes as the job `comity`.
-# Each rule names the section of the manual that says what to do.
-# The severity `page` needs somebody at once. `ticket` can wait for the next working day.
+# Prometheus alerting rules for the metrics in docs/reference/metrics.md. Scrape your nodes with the job name `comity`.
+# Each rule's `runbook` annotation links to troubleshooting steps in the manual.
+# Alerts with severity `page` need immediate attention. Alerts with severity `ticket` can wait until the next business day.
 groups:
   - name: comity
     rules:
@@ -10,7 +10,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The node at {{ $labels.instance }} does not answer."
+          summary: "The node at {{ $labels.instance }} is not responding."
           runbook: docs/troubleshooting.md#node-is-down
 
       - alert: ComityNoQuorum
@@ -19,17 +19,17 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The node at {{ $labels.instance }} cannot reach a quorum, so its steps are not decided."
+          summary: "The node at {{ $labels.instance }} cannot reach a quorum, so no decisions can be made on its steps."
           runbook: docs/troubleshooting.md#no-quorum
 
-      # The threshold is a day, because people take hours to approve, and an intent expires after a week.
+      # The threshold is one day, because approvals can take hours and an intent expires after a week.
       - alert: ComityIntentDeferredLong
         expr: comity_intent_oldest_waiting_seconds > 86400
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "An intent of {{ $labels.instance }} has waited for {{ $value | humanizeDuration }}."
+          summary: "An intent on {{ $labels.instance }} has been waiting for {{ $value | humanizeDuration }}."
           runbook: docs/troubleshooting.md#step-is-deferred
 
       - alert: ComityMemberUnreachable
@@ -38,10 +38,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} reaches no node of {{ $labels.member }}."
+          summary: "{{ $labels.instance }} cannot reach any node that belongs to {{ $labels.member }}."
           runbook: docs/troubleshooting.md#member-is-unreachable
 
-      # A node reads each peer's records every few seconds. The value is 0 if it has not done so since its start.
+      # A node syncs each peer's records every few seconds. The metric is 0 if no sync has completed since the node started.
       - alert: ComityMemberBehind
         expr: |
           (time() - comity_member_read_timestamp_seconds > 300)
@@ -50,10 +50,11 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} is connected to {{ $labels.member }}, but has not finished reading its records for minutes."
+          summary: "{{ $labels.instance }} is connected to {{ $labels.member }}, but has not completed a sync of that member's records for several minutes."
           runbook: docs/troubleshooting.md#member-is-behind
 
-      # A node votes on requests from 30 s before to 5 s after its own clock. A reading is up to one second old.
+      # A node accepts vote requests with a timestamp from 30 s behind to 5 s ahead of its own clock.
+      # The clock metric can be up to one second old.
       - alert: ComityClockApart
         expr: |
           abs(comity_clock_timestamp_seconds - timestamp(comity_clock_timestamp_seconds)) > 3
@@ -62,27 +63,27 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The clock of {{ $labels.instance }} differs from other clocks, so requests for votes are declined."
+          summary: "The clock on {{ $labels.instance }} is out of sync with other clocks, which causes vote requests to be declined."
           runbook: docs/troubleshooting.md#clock-is-wrong
 
-      # The alert ends when the asset is materialized again.
+      # The alert resolves when the asset is materialized again.
       - alert: ComityVersionWrong
         expr: comity_versions_wrong > 0
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "The newest versions of assets of {{ $labels.instance }} are invalidated or tainted; {{ $labels.state }}: {{ $value }}."
+          summary: "The latest versions of some assets on {{ $labels.instance }} are invalidated or tainted ({{ $labels.state }}: {{ $value }})."
           runbook: docs/troubleshooting.md#version-is-invalidated
 
-      # The value is 0 if the node has no certificate.
+      # The metric is 0 if the node has no certificate.
       - alert: ComityCertificateEnds
         expr: (comity_certificate_expires_timestamp_seconds - time() < 14 * 86400) and (comity_certificate_expires_timestamp_seconds > 0)
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate of the node at {{ $labels.instance }} expires within two weeks, or has expired."
+          summary: "The node certificate on {{ $labels.instance }} expires within two weeks or has already expired."
           runbook: docs/troubleshooting.md#certificate-expires
 
       - alert: ComityCredentialEnds
@@ -91,27 +92,27 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "A credential of the kind {{ $labels.kind }} of the organization at {{ $labels.instance }} expires within two weeks, or has expired."
+          summary: "One of the organization's {{ $labels.kind }} credentials on {{ $labels.instance }} expires within two weeks or has already expired."
           runbook: docs/troubleshooting.md#credential-expires
 
-      # The other checks have alerts of their own.
+      # The checks that are not listed here have their own alerts.
       - alert: ComityRenewalIsDue
         expr: comity_problems{check=~"workers|owner_policy|ends|restore"} > 0
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "The node at {{ $labels.instance }} needs a renewal or a confirmation: {{ $labels.check }}."
+          summary: "The node at {{ $labels.instance }} has an item that needs to be renewed or confirmed (check: {{ $labels.check }})."
           runbook: docs/troubleshooting.md#something-else-expires
 
-      # The value is 0 if all records are witnessed, or if the log has no witness.
+      # The metric is 0 if all records have been witnessed or if the log has no witnesses.
       - alert: ComityLogUnwitnessed
         expr: comity_log_unwitnessed_seconds > 3600
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "Records of {{ $labels.instance }} in {{ $labels.coalition }} have had no witness for {{ $value | humanizeDuration }}."
+          summary: "Log records on {{ $labels.instance }} in coalition {{ $labels.coalition }} have been waiting for a witness to cosign them for {{ $value | humanizeDuration }}."
           runbook: docs/troubleshooting.md#log-is-not-witnessed
 
       - alert: ComityStoreSetBack
@@ -120,20 +121,20 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The disk of the node at {{ $labels.instance }} was set back, so it signs nothing."
+          summary: "The node at {{ $labels.instance }} has stopped signing, because its disk was reverted to an earlier state."
           runbook: docs/troubleshooting.md#disk-was-set-back
 
-      # A node keeps a proof for ever, so the alert ends after a day.
+      # A node stores these proofs permanently, so the alert fires only on an increase and resolves after one day.
       - alert: ComityMemberAccused
         expr: comity_members_accused > min_over_time(comity_members_accused[1d])
         for: 1m
         labels:
           severity: ticket
         annotations:
-          summary: "The node at {{ $labels.instance }} holds a new proof that a member contradicted itself."
+          summary: "The node at {{ $labels.instance }} has new proof that a member signed conflicting records."
           runbook: docs/troubleshooting.md#member-contradicted-itself
 
-      # Both values are 0 if the node cannot measure the disk.
+      # Both metrics are 0 if the node cannot determine its disk usage.
       - alert: ComityDiskFilling
         expr: |
           (comity_disk_free_bytes < 0.1 * comity_disk_bytes or comity_disk_free_bytes < 1e9)
@@ -142,5 +143,5 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The disk of the store at {{ $labels.instance }} has {{ $value | humanize1024 }}B left."
+          summary: "The disk that contains the node's store on {{ $labels.instance }} has only {{ $value | humanize1024 }}B free."
           runbook: docs/troubleshooting.md#disk-is-filling

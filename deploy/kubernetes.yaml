@@ -1,44 +1,51 @@
-# One Comity node that survives its machine: a StatefulSet of one pod, on a synchronously replicated volume.
-# It needs Kubernetes 1.32 or later, and a CSI driver that supports ReadWriteOncePod and fsGroup.
+# Runs a single Comity node that can survive the loss of its machine, as a one-pod StatefulSet on a synchronously
+# replicated volume. Requires Kubernetes 1.32 or later and a CSI driver that supports ReadWriteOncePod and fsGroup.
 #
-# THE VOLUME must be a block device that confirms a sync only when its replicas have the data, with ext4 or XFS.
-#   These qualify: Azure managed disks (ZRS across zones, LRS in one data center), Google's regional persistent disks,
-#   Amazon EBS (in one zone), Ceph RBD, and DRBD with protocol C.
-#   These do not: local disks, NFS and SMB, asynchronous mirrors, and snapshots. Keep making backups as well.
+# STORAGE REQUIREMENTS
+#   Use an ext4 or XFS block device that acknowledges a sync only after its replicas have the data.
+#   Suitable: Azure managed disks (ZRS across zones, LRS within one data center), Google regional persistent disks,
+#   Amazon EBS (within one zone), Ceph RBD, and DRBD with protocol C.
+#   Not suitable: local disks, NFS, SMB, asynchronous mirrors, and snapshots.
+#   Replication does not replace backups.
 #
-# THE FIRST START. Build and push the image of deploy/Dockerfile. Set both `image` lines and `storageClassName`.
+# INITIAL SETUP
+#   Build and push an image from deploy/Dockerfile. Set both `image` fields and `storageClassName` below, and then run:
 #
 #     kubectl apply -f deploy/kubernetes.yaml
 #     kubectl exec -it comity-0 -c prepare -- bash
 #     comity init clinic.example --closed --listen 0.0.0.0:4001 --address node.clinic.example:4001
 #
-#   Once you have set up your coalitions, move home/keys/organization.pem off the volume. Or avoid that file with
-#   `--organization-key ADDRESS`: add your vendor's program, or its module and the extra `pkcs11`, to the image.
-#   Commands that sign for the organization, such as `policy publish`, need the key file back while they run.
-#   After `init`, let the node start:
+#   Once you have set up your coalitions, move home/keys/organization.pem off the volume. You will need to put it back
+#   temporarily for commands that sign for the organization, such as `policy publish`. To avoid a key file altogether,
+#   pass `--organization-key ADDRESS`. In that case, the image must include either your vendor's signing program, or
+#   your vendor's PKCS#11 module and the `pkcs11` extra.
+#
+#   After `init`, create the file that allows the node to start:
 #
 #     touch ~/start && sync
 #
-#   Run other commands, such as `comity coalition invite` or `join`, with `kubectl exec -it comity-0 -c node -- bash`.
-#   For a command that needs a stopped node, remove ~/start and run `kubectl delete pod comity-0`. The new pod waits.
+#   To run other commands, such as `comity coalition invite` or `join`, open a shell with
+#   `kubectl exec -it comity-0 -c node -- bash`. If a command requires the node to be stopped, remove ~/start and run
+#   `kubectl delete pod comity-0`. The new pod does not start the node until you create ~/start again.
 #
-# IF THE MACHINE DIES, Kubernetes starts no second pod until it knows that the first one has ended.
-#   1. Power the machine off, and check that it stays off. A machine that does not answer may still run.
+# RECOVERING FROM A MACHINE FAILURE
+#   Kubernetes does not start a replacement pod until it knows that the original pod has stopped.
+#   1. Power off the machine, and confirm that it stays off. An unresponsive machine may still be running.
 #   2. kubectl taint nodes MACHINE node.kubernetes.io/out-of-service=nodeshutdown:NoExecute
-#   3. The pod starts on another machine, with the same volume. Remove the taint when the old machine is repaired.
-#   A tool may do this for you, if it powers the machine off first.
+#   3. The pod starts on another machine with the same volume. Remove the taint once the old machine is repaired.
+#   You can automate these steps, as long as the automation powers off the machine first.
 #
-# NEVER force-delete the pod, delete the machine's Node object or set the taint while the machine may still run.
-#   Kubernetes then starts a second pod with the same keys, and the lock of the store holds only on one machine.
-#   - If the storage rejects the old machine's writes, the old node stops at its next write, and sends no new record.
+# NEVER force-delete the pod, delete the machine's Node object, or set the taint while the machine may still be running.
+#   Kubernetes would start a second pod with the same keys, and the store's lock does not work across machines.
+#   - If the storage rejects the old machine's writes, the old node stops at its next write and sends no new records.
 #   - If both machines write to the volume, they corrupt it.
-#   - If each has its own replica, they contradict each other. Partners can prove that, and discount your votes.
+#   - If each has its own replica, they sign conflicting records. Partners can prove this and ignore your votes.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: comity
 spec:
-  # Never more than one.
+  # Never run more than one replica.
   replicas: 1
   serviceName: comity
   selector:
@@ -48,21 +55,21 @@ spec:
       labels: {app.kubernetes.io/name: comity}
     spec:
       automountServiceAccountToken: false
-      # The variables for these services would begin with COMITY_, like Comity's own.
+      # Service links would add environment variables that start with COMITY_, the prefix that Comity itself uses.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        # A new volume belongs to root. With fsGroup, the node's user can write to it.
+        # A new volume is owned by root. Setting fsGroup lets the node's user write to it.
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: prepare
           image: registry.example/comity-node
-          # fsGroup can open all files to the group, and the node does not start with keys that others can read.
+          # fsGroup can make all files group-accessible, but the node refuses to start if others can read its keys.
           command:
             - sh
             - -ec
@@ -84,7 +91,8 @@ spec:
           ports:
             - {name: partners, containerPort: 4001}
             - {name: workers, containerPort: 8411}
-          # A node without a quorum is healthy, because a restart would not help. An upgrade of the store may take long.
+          # A node without a quorum still passes the probes, because restarting it would not help.
+          # The startup probe allows extra time, because upgrading the store can be slow.
           startupProbe:
             exec: &answers
               command: [comity, node, status, --json]
@@ -109,10 +117,12 @@ spec:
         storageClassName: replicated
         resources:
           # Shared tables can use up to `shares_bytes_max`, 20 GB by default. The rest is for records and backups.
-          # Kubernetes rejects a new size for an existing StatefulSet: keep your old value here, and expand the claim.
+          # Kubernetes rejects size changes on an existing StatefulSet. To resize, keep your original value here and
+          # expand the PersistentVolumeClaim instead.
           requests: {storage: 50Gi}
 ---
-# Workers reach the node here. Add this to node.toml, with your namespace, and issue tokens with `comity worker issue`:
+# Workers connect to the node through this service. Add the following to node.toml, replacing `default` with your
+# namespace, and issue tokens with `comity worker issue`:
 #
 #     [workers]
 #     listen = "0.0.0.0:8411"
@@ -126,8 +136,9 @@ spec:
   ports:
     - {name: workers, port: 8411, targetPort: workers}
 ---
-# Partners reach the node here, at the name that you gave as --address. That name stays when the pod moves.
-# Set the type to LoadBalancer to open the port. A node that only dials out needs neither this service nor --address.
+# Partners connect through this service, using the hostname you passed to --address. The hostname stays the same
+# when the pod moves. Set the type to LoadBalancer to expose the port. If the node only makes outbound connections,
+# you don't need this service or --address.
 apiVersion: v1
 kind: Service
 metadata:

@@ -15,7 +15,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
-              summary: The node at n does not answer.
+              summary: The node at n is not responding.
               runbook: docs/troubleshooting.md#node-is-down
 
   - name: no quorum
@@ -31,7 +31,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
-              summary: "The node at n cannot reach a quorum, so its steps are not decided."
+              summary: "The node at n cannot reach a quorum, so no decisions can be made on its steps."
               runbook: docs/troubleshooting.md#no-quorum
 
   - name: an intent that waits
@@ -46,7 +46,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: An intent of n has waited for 1d 0h 10m 0s.
+              summary: An intent on n has been waiting for 1d 0h 10m 0s.
               runbook: docs/troubleshooting.md#step-is-deferred
 
   - name: a member out of reach
@@ -61,7 +61,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, member: south.example}
             exp_annotations:
-              summary: n reaches no node of south.example.
+              summary: n cannot reach any node that belongs to south.example.
               runbook: docs/troubleshooting.md#member-is-unreachable
 
   - name: a member whose records cannot be gone through
@@ -82,7 +82,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, member: south.example}
             exp_annotations:
-              summary: n is connected to south.example, but has not finished reading its records for minutes.
+              summary: n is connected to south.example, but has not completed a sync of that member's records for several minutes.
               runbook: docs/troubleshooting.md#member-is-behind
 
   - name: clocks apart
@@ -102,15 +102,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: ahead}
             exp_annotations:
-              summary: "The clock of ahead differs from other clocks, so requests for votes are declined."
+              summary: "The clock on ahead is out of sync with other clocks, which causes vote requests to be declined."
               runbook: docs/troubleshooting.md#clock-is-wrong
           - exp_labels: {severity: page, job: comity, instance: behind}
             exp_annotations:
-              summary: "The clock of behind differs from other clocks, so requests for votes are declined."
+              summary: "The clock on behind is out of sync with other clocks, which causes vote requests to be declined."
               runbook: docs/troubleshooting.md#clock-is-wrong
           - exp_labels: {severity: page, job: comity, instance: declines, code: clock}
             exp_annotations:
-              summary: "The clock of declines differs from other clocks, so requests for votes are declined."
+              summary: "The clock on declines is out of sync with other clocks, which causes vote requests to be declined."
               runbook: docs/troubleshooting.md#clock-is-wrong
 
   - name: versions that were found wrong
@@ -125,7 +125,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, state: rolled_back}
             exp_annotations:
-              summary: "The newest versions of assets of n are invalidated or tainted; rolled_back: 2."
+              summary: "The latest versions of some assets on n are invalidated or tainted (rolled_back: 2)."
               runbook: docs/troubleshooting.md#version-is-invalidated
       - {alertname: ComityVersionWrong, eval_time: 20m, exp_alerts: []}
 
@@ -146,14 +146,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: The certificate of the node at n expires within two weeks, or has expired.
+              summary: The node certificate on n expires within two weeks or has already expired.
               runbook: docs/troubleshooting.md#certificate-expires
       - alertname: ComityCredentialEnds
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, kind: automation}
             exp_annotations:
-              summary: A credential of the kind automation of the organization at n expires within two weeks, or has expired.
+              summary: One of the organization's automation credentials on n expires within two weeks or has already expired.
               runbook: docs/troubleshooting.md#credential-expires
 
   - name: a waiver that has ended
@@ -169,7 +169,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, check: ends}
             exp_annotations:
-              summary: "The node at n needs a renewal or a confirmation: ends."
+              summary: "The node at n has an item that needs to be renewed or confirmed (check: ends)."
               runbook: docs/troubleshooting.md#something-else-expires
 
   - name: a disk that fills
@@ -190,11 +190,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: large}
             exp_annotations:
-              summary: The disk of the store at large has 8GiB left.
+              summary: The disk that contains the node's store on large has only 8GiB free.
               runbook: docs/troubleshooting.md#disk-is-filling
           - exp_labels: {severity: page, job: comity, instance: small}
             exp_annotations:
-              summary: The disk of the store at small has 512MiB left.
+              summary: The disk that contains the node's store on small has only 512MiB free.
               runbook: docs/troubleshooting.md#disk-is-filling
 
   - name: logs and witnesses
@@ -215,19 +215,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, coalition: study}
             exp_annotations:
-              summary: Records of n in study have had no witness for 1h 10m 0s.
+              summary: Log records on n in coalition study have been waiting for a witness to cosign them for 1h 10m 0s.
               runbook: docs/troubleshooting.md#log-is-not-witnessed
       - alertname: ComityStoreSetBack
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
-              summary: The disk of the node at n was set back, so it signs nothing.
+              summary: The node at n has stopped signing, because its disk was reverted to an earlier state.
               runbook: docs/troubleshooting.md#disk-was-set-back
       - alertname: ComityMemberAccused
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: The node at n holds a new proof that a member contradicted itself.
+              summary: The node at n has new proof that a member signed conflicting records.
               runbook: docs/troubleshooting.md#member-contradicted-itself
