@@ -1,4 +1,4 @@
-"""Builds the manual into site/, checks its links, and counts its words. The status is 1 if a check fails."""
+"""Build the manual into site/, check its links, and count its words. Exit with status 1 if a check fails."""
 
 from __future__ import annotations
 
@@ -14,9 +14,20 @@ from manual.words import count_words
 def main() -> int:
     """Do what the arguments say, and return the exit status."""
     parser = argparse.ArgumentParser(prog="scripts/docs", description=__doc__)
-    parser.add_argument("--write", action="store_true", help="first write the generated pages from the code")
-    parser.add_argument("--serve", nargs="?", const=8000, type=int, metavar="PORT", help="serve the site")
-    parser.add_argument("--json", action="store_true", help="print the words of each page, and the problems")
+    parser.add_argument(
+        "--write", action="store_true", help="Regenerate the reference pages from the code first."
+    )
+    parser.add_argument(
+        "--serve",
+        nargs="?",
+        const=8000,
+        type=int,
+        metavar="PORT",
+        help="Serve the site locally. The port defaults to 8000.",
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="Print each page's word count and any problems as JSON."
+    )
     arguments = parser.parse_args()
     if arguments.write:
         for path, text in reference.generated_pages().items():
@@ -33,7 +44,7 @@ def main() -> int:
     elif problems:
         print(*problems, sep="\n", file=sys.stderr)
     else:
-        print(f"Built site/index.html: no dead links, and {words:,} words.")
+        print(f"Built site/index.html ({words:,} words). No broken links were found.")
     return 1 if problems else 0
 
 

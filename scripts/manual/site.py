@@ -32,7 +32,7 @@ def _missing_pages(root: Path) -> str | None:
         built = name.with_name("index.html") if name.name == "README.md" else name.with_suffix(".html")
         if not (root / "site" / built).exists():
             missing.append(str(name))
-    return f"The site lacks these pages: {', '.join(missing)}" if missing else None
+    return f"These pages are missing from the built site: {', '.join(missing)}" if missing else None
 
 
 def _build_once(root: Path) -> str | None:

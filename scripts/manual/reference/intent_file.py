@@ -16,8 +16,11 @@ from manual.markdown import table
 _INTRODUCTION = """\
 # Intent file
 
-[`comity exec`](../exec.md) reads this TOML file. Paths are relative to its folder. The keys from `separator` on apply
-only to [CSV files](../stores.md#csv-files). Comity detects their values if you leave them out."""
+An intent file is a TOML file that describes a step for [`comity exec`](../exec.md), including its inputs, outputs,
+code, and purpose. Paths are relative to the directory that contains the file.
+
+In the table of output keys, `separator` and all the keys after it apply only to [CSV files](../stores.md#csv-files).
+If you omit them, Comity detects their values automatically."""
 _ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 
 
@@ -25,11 +28,11 @@ def page() -> str:
     """Return the page."""
     sections = {
         "Top-level keys": _rows(ProcessPlan),
-        "Keys of an input": _rows(PlannedInput),
-        "Keys of an output": _rows(PlannedOutput, CsvSettings),
+        "Input keys": _rows(PlannedInput),
+        "Output keys": _rows(PlannedOutput, CsvSettings),
     }
     tables = (
-        f"## {title}\n\n{table(('key', 'default', 'meaning'), rows)}" for title, rows in sections.items()
+        f"## {title}\n\n{table(('Key', 'Default', 'Description'), rows)}" for title, rows in sections.items()
     )
     return "\n\n".join([_INTRODUCTION, *tables])
 

@@ -48,11 +48,11 @@ _TYPES: Final[Mapping[str, type]] = {
 }
 """By command: the type of what it prints, or of each entry of the list."""
 PRINTED: Final = {command: kind.__name__ for command, kind in _TYPES.items()}
-LISTS: Final = {"intent list": "the newest first", "waiting": "the oldest first"}
+LISTS: Final = {"intent list": "newest first", "waiting": "oldest first"}
 """Commands that print a list, with its order."""
 BESIDE: Final = {
-    "node status": ("If the node has several coalitions and you specify none", CoalitionStatuses),
-    "lineage show": ("If the asset has several partitions and you name none", PartitionList),
+    "node status": ("If the node belongs to several coalitions and you don't specify one", CoalitionStatuses),
+    "lineage show": ("If the asset has several partitions and you don't specify one", PartitionList),
     "uses": ("With `--made`", AssetsMade),
 }
 """Types that a command prints in another case."""
@@ -61,11 +61,13 @@ FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
 HEAD: Final = """\
 # JSON output
 
-With `--json`, a command prints one JSON value on one line. If it fails, it prints
-`{"error": {"code", "message", "hint"}}`. Later releases add fields and remove none.
+When you pass `--json`, a command prints a single JSON value on one line. If the command fails, it prints
+`{"error": {"code", "message", "hint"}}` instead. Future releases may add fields, but will not remove any.
 
-Ids and digests are hexadecimal, and records are in base64. Times are seconds since 1970, and 0 means no time. An empty
-field is still present, unless its description says otherwise.
+IDs and digests are hexadecimal, and records are Base64-encoded. Times are Unix timestamps in seconds, where 0 means
+that the time is not set. Empty fields are included in the output unless their description says otherwise.
+
+For example, to list what each pending step is waiting for:
 
 ```console
 $ comity waiting --json | jq -r '.[].needs[].message'
@@ -76,7 +78,7 @@ def page() -> str:
     """Return the page."""
     schemas = schemas_of([*_TYPES.values(), *(form for _, form in BESIDE.values())])
     standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStanding)]
-    parts = [HEAD, "## States of an intent", table(("`standing`", "meaning"), standings)]
+    parts = [HEAD, "## Intent statuses", table(("`standing`", "Description"), standings)]
     for command, form in PRINTED.items():
         left_out = field_words()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}
         parts += [
@@ -93,12 +95,14 @@ def page() -> str:
 def _introduction(command: str, schema: Any) -> str:
     sentences = [prose(schema["description"])]
     if command in LISTS:
-        sentences.append(f"The command prints a list of these, {LISTS[command]}.")
+        sentences.append(f"The command prints a list of these objects, {LISTS[command]}.")
     if command in FIELDS_OF:
-        sentences.append(f"It has the fields of `comity {FIELDS_OF[command]}`, and those below.")
+        sentences.append(
+            f"The object has the same fields as in `comity {FIELDS_OF[command]}`, plus the following."
+        )
     if command in BESIDE:
         case, form = BESIDE[command]
-        sentences.append(f"{case}, the answer has the type {_link(form.__name__)}.")
+        sentences.append(f"{case}, the output type is {_link(form.__name__)} instead.")
     return "\n".join(sentences)
 
 
@@ -108,7 +112,7 @@ def _fields(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) 
         (name for name in words if name not in left_out), key=lambda name: name not in schema["required"]
     )
     rows = [(f"`{name}`", _kind(schema["properties"][name]), words[name]) for name in names]
-    return table(("field", "type", "meaning"), rows)
+    return table(("Field", "Type", "Description"), rows)
 
 
 def _link(form: str) -> str:

@@ -10,9 +10,11 @@ from manual.markdown import table
 _INTRODUCTION = """\
 # Local API
 
-Programs on the node's machine call it over HTTP, on the socket `node.sock` in the node directory. The Python client is
-`comity.node.client.NodeClient`. Programs on other hosts connect as [workers](../operate.md#connect-workers), and get
-only the roles `bridge` or `agent`. The OpenAPI document has the schemas of all requests and answers:
+Each node serves an HTTP API on the Unix socket `node.sock` in its node directory, for programs that run on the same
+machine. From Python, use `comity.node.client.NodeClient`. Programs on other hosts connect as
+[workers](../operate.md#connect-workers) and are limited to the `bridge` or `agent` role.
+
+For the schemas of all requests and responses, download the OpenAPI document. Replace `DIR` with the node directory:
 
 ```sh
 curl --unix-socket DIR/node.sock -H "Authorization: Bearer $(cat DIR/tokens/reader)" http://node/openapi.json
@@ -33,7 +35,7 @@ def page() -> str:
         parts += [
             f"## Role `{role['name']}`",
             role["description"],
-            table(("route", "purpose", "query"), rows),
+            table(("Route", "Description", "Query parameters"), rows),
         ]
     return "\n\n".join(parts)
 

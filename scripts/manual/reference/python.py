@@ -17,8 +17,9 @@ from manual.markdown import prose, table
 
 _INTRODUCTION: Final = """# Python reference
 
-This page lists the names that programs may use, by module. Other names are internal. The guides are
-[Python](../python.md), [Dagster](../dagster.md), [stores](../stores.md) and [launching runs](../launch.md)."""
+This page documents the public Python API, grouped by module. Anything not listed here is internal. For examples, see
+the guides to [Python](../python.md), [Dagster](../dagster.md), [stores](../stores.md), and
+[launching runs](../launch.md)."""
 
 _MODULES: Final[dict[str, tuple[str, ...]]] = {
     "comity": (),
@@ -51,9 +52,9 @@ _KEYS_IN: Final = (
 
 _SECTION: Final = re.compile(r"^(Args|Attributes|Raises):\n((?:(?: {4}.*)?(?:\n|\Z))*)", re.MULTILINE)
 _HEADERS: Final = {
-    "Args": ("parameter", "meaning"),
-    "Attributes": ("attribute", "meaning"),
-    "Raises": ("raises", "if"),
+    "Args": ("Parameter", "Description"),
+    "Attributes": ("Attribute", "Description"),
+    "Raises": ("Raises", "Condition"),
 }
 _SIGNATURE_CHARS: Final = 100
 """A longer signature has a line for each parameter."""
@@ -65,7 +66,7 @@ def page() -> str:
     shown: dict[int, str] = {}
     for module, names in _MODULES.items():
         parts += [f"## Module `{module}`", *_module(module, names, shown)]
-    keys = table(("key", "meaning"), [(f"`{key}`", meaning) for key, meaning in sorted(_keys())])
+    keys = table(("Key", "Description"), [(f"`{key}`", meaning) for key, meaning in sorted(_keys())])
     return "\n\n".join([*parts, *_client(), "## Metadata and tags in Dagster", keys])
 
 
@@ -81,7 +82,7 @@ def _module(name: str, names: Sequence[str], shown: dict[int, str]) -> Iterator[
         # `comity.Step` and `comity.step` would have one anchor.
         yield f"### `{title}`" + (" objects" if symbol != symbol.lower() and symbol.lower() in values else "")
         if shown.setdefault(id(value), title) != title:
-            yield f"The same as `{shown[id(value)]}`."
+            yield f"An alias for `{shown[id(value)]}`."
         elif isinstance(value, type):
             yield from _class(title, value)
         else:
@@ -118,12 +119,12 @@ def _class(title: str, kind: Any) -> Iterator[str]:
             )
             for name, option in options.items()
         ]
-        yield table(("option", "default", "meaning"), sorted(rows, key=lambda row: row[1] != "required"))
+        yield table(("Option", "Default", "Description"), sorted(rows, key=lambda row: row[1] != "required"))
     if kind.__name__ in _MEMBERS:
         members = _members(kind, _MEMBERS[kind.__name__])
         properties = [(f"`{name}`", member.__doc__ or "") for name, member in members if not callable(member)]
         if properties:
-            yield table(("property", "meaning"), properties)
+            yield table(("Property", "Description"), properties)
         for name, attribute in members:
             if callable(attribute):
                 yield from (f"#### `{kind.__name__}.{name}`", *_function(name, attribute))
@@ -139,23 +140,23 @@ def _client() -> Iterator[str]:
     values = {name: getattr(module, name) for name in module.__all__}
     client = values.pop("NodeClient")
     yield "## Module `comity.node.client`"
-    yield "`comity.node.client.NodeClient` calls the [local API](local-api.md)."
+    yield "`comity.node.client.NodeClient` is the Python client for the [local API](local-api.md)."
     yield from ("### `NodeClient`", *_class("NodeClient", client))
     rows = [
         (f"`{_signature(name, member) if callable(member) else name}`", _summary(member))
         for name, member in _members(client)
     ]
-    yield table(("method", "meaning"), rows)
+    yield table(("Method", "Description"), rows)
     errors = {name: value for name, value in values.items() if _error_depth(value)}
     rows = [(f"`{name}`", _summary(error)) for name, error in errors.items()]
-    yield from ("### Errors of the client", table(("error", "meaning"), rows))
+    yield from ("### Client errors", table(("Error", "Description"), rows))
     forms = {name: value for name, value in values.items() if dataclasses.is_dataclass(value)}
     fields = [
         (f"`{name}`", _summary(form), ", ".join(f"`{field.name}`" for field in dataclasses.fields(form)))
         for name, form in forms.items()
     ]
-    yield from ("### Requests and answers", table(("class", "meaning", "fields"), fields))
-    yield from ("### Other names", ", ".join(f"`{name}`" for name in values if name not in errors | forms))
+    yield from ("### Request and response types", table(("Class", "Description", "Fields"), fields))
+    yield from ("### Other exports", ", ".join(f"`{name}`" for name in values if name not in errors | forms))
 
 
 # Signatures
@@ -241,5 +242,5 @@ def _keys() -> Iterator[tuple[str, str]]:
             if match is None:
                 continue
             if not isinstance(below, ast.Expr) or not isinstance(below.value, ast.Constant):
-                raise TypeError(f"{path}: say what {match[1]} means, in a docstring below its constant")
+                raise TypeError(f"{path}: add a docstring below the constant to describe {match[1]}")
             yield match[1], str(below.value.value)

@@ -29,9 +29,10 @@ from manual.markdown import table
 _INTRODUCTION: Final = """\
 # Rule attributes and policy keys
 
-This page lists the names that a Cedar rule can use, and the keys of `policy.toml` and `taxonomy.toml`. See
-[policies](../policies.md) for the files, the [cookbook](../rules.md) for examples, and the
-[specification](../spec/policy.md) for the exact language."""
+This page lists the actions, entities, attributes, and annotations that you can use in a Cedar rule, followed by the
+keys in `policy.toml` and `taxonomy.toml`. See [policies](../policies.md) for an introduction to these files, the
+[cookbook](../rules.md) for example rules, and the [specification](../spec/policy.md) for the formal definition of the
+language."""
 _OWNERS: Final = {"Subject": "principal", "Asset": "resource", "Column": "resource", "Facts": "context"}
 """The variable through which a rule reads the attributes of each type."""
 _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
@@ -45,7 +46,9 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
 )
 _GROUPS: Final = {
     "min_count": "min_count(column=persons, least=5)",
-    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward (or several columns) and distinct=patient_id",
+    "min_group_rows": (
+        "min_group_rows(rows=5), optionally with column=ward (or several columns) and distinct=patient_id"
+    ),
 }
 
 
@@ -59,30 +62,34 @@ def page() -> str:
         _INTRODUCTION,
         "## Actions",
         table(
-            ("action", "resource", "meaning"),
+            ("Action", "Resource", "Description"),
             ((f'`Action::"{a}"`', f"`{on}`", meaning) for meaning, a, on in actions),
         ),
         "## Entities",
-        table(("entity", "meaning"), ((f"`{name}`", meaning) for meaning, name in entities)),
+        table(("Entity", "Description"), ((f"`{name}`", meaning) for meaning, name in entities)),
         "## Attributes",
-        table(("attribute", "belongs to", "type", "meaning"), _attributes(schema)),
+        table(("Attribute", "Applies to", "Type", "Description"), _attributes(schema)),
         "## Annotations",
         table(
-            ("annotation", "required on", "value"),
+            ("Annotation", "Required on", "Value"),
             ((f"`@{name}`", *_annotation(name)) for name in ANNOTATIONS),
         ),
-        "## Needs",
-        "A rule of the mode `defer` has to read the attribute that its need changes. Otherwise it defers for ever.",
-        table(("need", "attribute", "meaning"), map(_need, LIFTED_BY)),
+        "## Requirements",
+        (
+            "A `defer` rule lists its requirements in `@needs`. The rule's condition must check the attribute that"
+            " changes when the requirement is met. Otherwise, the step is deferred indefinitely."
+        ),
+        table(("Requirement", "Attribute", "Description"), map(_need, LIFTED_BY)),
         "## Obligations",
         table(
-            ("obligation", "example", "meaning"),
+            ("Obligation", "Example", "Description"),
             (
                 (f"`{code}`", _with_code(example), _meaning(code, "obligation"))
                 for code, example in obligations
             ),
         ),
-        "## Keys of the files",
+        '<a id="keys-of-the-files"></a>',
+        "## Policy and taxonomy keys",
         *map(_keys, _FORMS),
     )
     return "\n\n".join(parts)
@@ -103,11 +110,14 @@ def _attributes(schema: str) -> Iterator[tuple[str, ...]]:
 
 def _annotation(name: str) -> tuple[str, str]:
     return {
-        "id": ("every rule", "A name that no other rule of the file has."),
+        "id": ("every rule", "A name for the rule. It must be unique within the file."),
         "mode": ("every `forbid`", f"One of {', '.join(f'`{mode}`' for mode in MODES)}."),
-        "reason": ("every `forbid`", "A code of your choice in lower case. It is recorded as the cause."),
-        "needs": ("`defer`", "The needs that the step waits for, separated by `;`."),
-        "obliges": ("`restrict` on `materialize`", "The obligations for the table, separated by `;`."),
+        "reason": ("every `forbid`", "A lowercase code of your choice, which is recorded as the cause."),
+        "needs": ("`defer`", "The requirements that the step must wait for, separated by `;`."),
+        "obliges": (
+            "`restrict` on `materialize`",
+            "The obligations to apply to the table, separated by `;`.",
+        ),
     }[name]
 
 
@@ -124,7 +134,7 @@ def _need(code: str) -> tuple[str, ...]:
 def _meaning(code: str, family: Family) -> str:
     explanation = page_for(code, family)
     if explanation is None:
-        raise LookupError(f"the catalogue of causes lacks the {family} {code}")
+        raise LookupError(f"the cause catalog has no entry for the {family} {code}")
     return explanation.meaning
 
 
@@ -140,4 +150,4 @@ def _keys(form: type[msgspec.Struct]) -> str:
         (f"`{field.name}`", "yes" if field.required else "no", described[field.name])
         for field in msgspec.structs.fields(form)
     )
-    return f"### {title.removesuffix('.')}\n\n{table(('key', 'required', 'meaning'), rows)}"
+    return f"### {title.removesuffix('.')}\n\n{table(('Key', 'Required', 'Description'), rows)}"
