@@ -46,7 +46,7 @@ from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.column_names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, with_shape
 from comity.steps.storage.port import UNBOUND, FileError, MeasuredVersion, Slot
-from comity.steps.tables.formats import UnhashableError, UnwritableError
+from comity.steps.tables.formats import UnhashableError, UnwritableError, pluralize
 
 WHY_CHARS: Final = 300
 """Characters of a reason that the project's own code gives."""
@@ -127,9 +127,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     if not versions:
         return report
     if len(versions) > ITEMS_MAX:
-        raise ProjectError(
-            f"{len(versions):,} versions are more than one statement holds ({ITEMS_MAX:,}): select fewer"
-        )
+        raise ProjectError(f"Cannot adopt {len(versions):,} versions at once. Select at most {ITEMS_MAX:,}.")
     code = options.code if options is not None else measure_code(root)
     form = StepForm(
         orchestrator="comity",
@@ -146,7 +144,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     )
 
     def tell(_: StepAnswer, needs: str, left_s: float) -> None:
-        say(f"waiting {left_s:.0f} s at most for {needs}")
+        say(f"waiting up to {left_s:.0f} s for {needs}")
 
     outcomes: set[StepOutcome] = set()
     signs = weak_signs(definitions)
@@ -155,7 +153,8 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
             replace(out, has_reader=signs.has_reader(out.asset)) for out in map(_Version.output, group)
         ]
         request = replace(form, outputs=outputs, purpose=purpose)
-        say(f"asking for a decision; versions: {len(group)}" + (f"; purpose: {purpose}" if purpose else ""))
+        suffix = f" for purpose {purpose}" if purpose else ""
+        say(f"requesting a decision on {pluralize(len(group), 'version')}{suffix}")
         answer = decided(client, request, wish.wait_s, tell)
         try:
             _record(Course(client, request, answer), group, report)
@@ -210,14 +209,17 @@ def _candidates(
         for number, key in enumerate(keys, 1):
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
-                why = "its writer is a partner, who brings its lineage"
+                why = "it belongs to a partner, who provides its lineage"
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
-                why = f"it is in audit mode. Enforce it first: comity audit-mode end {asset_word(shown)}"
+                why = (
+                    "It is in audit mode. To enforce its policy first, run: comity audit-mode end"
+                    f" {asset_word(shown)}"
+                )
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
-            say(f"looking at {shown} ({number} of {len(keys)})")
+            say(f"inspecting {shown} ({number} of {len(keys)})")
             place = place_of("/".join(key.path), node.metadata, data)
             name, notes = asset_name(key, node.metadata), column_notes(node.metadata)
             table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
@@ -293,12 +295,12 @@ def _versions(
             content = UNBOUND
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
             if is_made_here:
-                missing, why = missing + 1, f"there are no data: {type(exc).__name__}: {exc}"[:WHY_CHARS]
+                missing, why = missing + 1, f"no data was found: {type(exc).__name__}: {exc}"[:WHY_CHARS]
                 continue
             content = UNBOUND
         lake, content = (content, content.content) if isinstance(content, InLake) else (None, content)
         if partition and content.bound_by == "table" and not content.rows:
-            missing, why = missing + 1, "the table has no rows of it"
+            missing, why = missing + 1, "the table contains no rows for the partition"
             continue
         yield _Version(name, partition, content, lake=lake)
     if missing:
@@ -362,23 +364,25 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
         )
         raise _NotAdoptableError(listed(reasons.causes or reasons.needs))
     if version.content.seal:
-        raise _NotAdoptableError("it is sealed, so nobody can see its content: run `comity key unseal` first")
+        raise _NotAdoptableError(
+            "It is sealed, so its content cannot be inspected. Run `comity key unseal` first."
+        )
     if version.lake is not None:
         return output, version.content
     if version.table is not None:
         try:
             return output, version.table.checked(output)
         except UnwritableError as exc:
-            # The later sentences are advice for a step that writes its table by itself.
-            raise _NotAdoptableError(f"{str(exc).partition('. ')[0]}: materialize the asset again") from exc
+            # The error's own advice applies only to a step that writes its table directly.
+            raise _NotAdoptableError(f"{exc.problem} Materialize the asset again.") from exc
         except (FileError, ConfigError) as exc:
             raise _NotAdoptableError(str(exc)) from exc
     try:
-        columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)
+        columns = require_within(Result(version.content.columns, folded=any_case, what="The table"), output)
     except UnwritableError as exc:
-        raise _NotAdoptableError(f"{exc}: materialize the asset again") from exc
+        raise _NotAdoptableError(f"{exc.problem} Materialize the asset again.") from exc
     if version.content is UNBOUND and not answer.records_unbound:
         raise _NotAdoptableError(
-            "Comity cannot find its data: name their location in its metadata (comity/data)"
+            "Comity cannot find the asset's data. Specify its location in the `comity/data` metadata."
         )
     return output, replace(version.content, columns=columns)

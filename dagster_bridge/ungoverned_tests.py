@@ -23,7 +23,7 @@ from comity.protocol.errors import ConfigError
 
 OUTCOME: Final = "ungoverned test"
 """The value of `comity/outcome` in the metadata of an asset that a test has made."""
-_SAID: Final = "runs UNGOVERNED, in a test of the project: no node is asked, and no record is made"
+_SAID: Final = "runs UNGOVERNED in test mode. No node is contacted, and nothing is recorded."
 
 _folders: list[Path] = []
 """The folder for the tables of each test that runs, the innermost last."""
@@ -54,8 +54,8 @@ def in_test(context: StepExecutionContext | None = None) -> bool:
     """
     if _folders and context is not None and location_of(context.dagster_run):
         raise ConfigError(
-            "ungoverned_tests() is active in a run that Dagster's webserver or daemon has launched. Remove it from the"
-            " code location: it is for tests."
+            "ungoverned_tests() is active in a run launched by the Dagster webserver or daemon. It is"
+            " intended only for tests, so remove it from the code location."
         )
     return bool(_folders)
 
@@ -71,7 +71,7 @@ def place_of(path: str) -> Path:
 
 def say_ungoverned(context: StepExecutionContext) -> None:
     """Say in a run's log, and in the metadata of what the step makes, that nothing was decided."""
-    context.log.warning("Comity: step %s %s", context.step.key, _SAID)
+    context.log.warning("Comity: Step %s %s", context.step.key, _SAID)
     for output in context.step.step_outputs:
         if output.properties.asset_key is not None:
             metadata = {"comity/outcome": dg.MetadataValue.text(OUTCOME)}
@@ -93,4 +93,4 @@ def pytest_unconfigure() -> None:
 
 
 def pytest_report_header() -> str:
-    return f"comity: each governed step {_SAID}"
+    return f"comity: every governed step {_SAID}"

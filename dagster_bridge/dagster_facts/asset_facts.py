@@ -62,7 +62,10 @@ def asset_name(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
         return asset_spelled("/".join(key.path))
     text = named.value if isinstance(named, dg.TextMetadataValue) else named
     if not isinstance(text, str) or "/" not in text:
-        raise ConfigError(f"{ASSET_KEY} of {key.to_user_string()} is {text!r}, not `<member>/<path>`")
+        raise ConfigError(
+            f"Invalid {ASSET_KEY} metadata on {key.to_user_string()}: expected `<member>/<path>`, got"
+            f" {text!r}."
+        )
     return asset_spelled(text)
 
 
@@ -131,8 +134,9 @@ def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.As
         sources = whole.get_non_virtual_ancestor_keys(key)
         if unnamed := sorted(source.to_user_string() for source in sources if source not in read):
             raise ConfigError(
-                f"{where} reads {key.to_user_string()}, a virtual asset without a function, so its record would lack"
-                f" the data behind that view: add {', '.join(unnamed)} to its deps"
+                f"Cannot run {where}, because it reads {key.to_user_string()}, a virtual asset without a"
+                " function. The step's lineage would omit the data behind that view. Add"
+                f" {', '.join(unnamed)} to the step's `deps`."
             )
 
 
@@ -158,8 +162,8 @@ def outputs_made(
     """
     if len(keys) * max(1, len(partitions)) > ITEMS_MAX:
         raise ConfigError(
-            f"{where} materializes {len(partitions)} partitions of {len(keys)} assets at once where at most"
-            f" {ITEMS_MAX} may be asked for: run it in smaller ranges"
+            f"Cannot run {where}, because it materializes {len(partitions)} partitions of {len(keys)} assets"
+            f" at once, and the limit is {ITEMS_MAX} outputs per step. Run it in smaller partition ranges."
         )
     outside = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
     for key in keys:
@@ -220,7 +224,8 @@ def inputs_read(
                     )
                     if len(slots) > INPUTS_MAX:
                         raise ConfigError(
-                            f"{where} reads more than {INPUTS_MAX} partitions at once: run it in smaller ranges"
+                            f"Cannot run {where}, because it reads more than {INPUTS_MAX} partitions at"
+                            " once. Run it in smaller partition ranges."
                         )
             if not outputs:
                 slots.update(AssetSlot(name, part) for part in partitions or ("",))
@@ -232,7 +237,9 @@ def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
     declared = entry.value if isinstance(entry, dg.BoolMetadataValue) else entry
     if not isinstance(declared, bool):
         # If another value counted as False, the message would be sent without the approval.
-        raise ConfigError(f"{EXTERNAL_EFFECT} of {name} is {declared!r:.80}, neither True nor False")
+        raise ConfigError(
+            f"Invalid {EXTERNAL_EFFECT} metadata on {name}: expected True or False, got {declared!r:.80}."
+        )
     return declared
 
 
@@ -252,7 +259,7 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
         return ""
     column = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
     if not isinstance(column, str) or not column:
-        raise ConfigError(f"{SUBJECT} is {column!r:.80}, not the name of a column")
+        raise ConfigError(f"Invalid {SUBJECT} metadata: expected a column name, got {column!r:.80}.")
     return column
 
 
@@ -293,7 +300,8 @@ def _partition_filter(
         dimensions = {dimension.name: dimension.partitions_def for dimension in partitions.partitions_defs}
         if not isinstance(expr, Mapping) or set(cast("Mapping[str, Any]", expr)) != set(dimensions):
             raise ConfigError(
-                f"{PARTITION_EXPR} of {key.to_user_string()} names a column for each of {', '.join(sorted(dimensions))}"
+                f"The {PARTITION_EXPR} metadata on {key.to_user_string()} must specify a column for each"
+                f" partition dimension: {', '.join(sorted(dimensions))}."
             )
         by_dimension = cast("Mapping[str, object]", expr)
         return {
@@ -302,7 +310,8 @@ def _partition_filter(
         }
     if not isinstance(expr, str):
         raise ConfigError(
-            f"{PARTITION_EXPR} of {key.to_user_string()} is {expr!r:.80}, not the name of a column"
+            f"Invalid {PARTITION_EXPR} metadata on {key.to_user_string()}: expected a column name, got"
+            f" {expr!r:.80}."
         )
     return {expr: _key_or_window(partitions, partition)}
 

@@ -62,7 +62,8 @@ def announce(definitions: dg.Definitions, facts: GateFacts) -> None:
     metadata: Any = definitions.metadata
     if not isinstance(metadata, MutableMapping):
         raise ConfigError(
-            f"Dagster {dg.__version__} keeps the metadata of definitions in a way that is not known"
+            f"Dagster {dg.__version__} stores the metadata of Definitions in a format that Comity does not"
+            " support."
         )
     if len(msgspec.json.encode(facts.sources)) > SOURCES_BYTES_MAX:
         facts = msgspec.structs.replace(facts, sources=SourcesForm(), asks_at_step=True)
@@ -86,7 +87,9 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
         msgspec.structs.replace, stores={}, purposes={}, unseen=(), pooled=(), sources=SourcesForm()
     )
     if any(bare(other) != bare(first) for other in others):
-        raise SeveralGatesError("definitions of this code location were governed with different options")
+        raise SeveralGatesError(
+            "The definitions in this code location were passed to govern() with conflicting options."
+        )
     stores = {name: kind for gate in gates for name, kind in gate.stores.items()}
     purposes = {name: purpose for gate in gates for name, purpose in gate.purposes.items()}
     unseen = tuple(sorted({name for gate in gates for name in gate.unseen}))
@@ -108,8 +111,11 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
 def _read(value: object) -> GateFacts:
     text = value.value if isinstance(value, dg.TextMetadataValue) else None
     if not isinstance(text, str) or len(text) > FACTS_BYTES_MAX:
-        raise ConfigError("the gate of the code location says nothing that can be read")
+        raise ConfigError("Cannot read the metadata that govern() added to this code location.")
     try:
         return msgspec.json.decode(text, type=GateFacts)
     except (msgspec.DecodeError, RecursionError) as exc:
-        raise ConfigError(f"the gate of the code location was made by another version: {exc}") from exc
+        raise ConfigError(
+            "Cannot read the metadata that govern() added to this code location, probably because a"
+            f" different version of Comity wrote it: {exc}"
+        ) from exc

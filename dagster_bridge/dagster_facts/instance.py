@@ -102,7 +102,9 @@ def planned_job(
     """Dagster's job for some of a run's assets, and its plan."""
     origin = run.remote_job_origin
     if origin is None:
-        raise dg.DagsterInvariantViolationError(f"run {run.run_id} has no job that could be launched again")
+        raise dg.DagsterInvariantViolationError(
+            f"Cannot relaunch run {run.run_id}, because it has no job origin."
+        )
     location = workspace.get_code_location(location_of(run))
     job = location.get_job(
         JobSubsetSelector(

@@ -320,7 +320,7 @@ def ops_of(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
             continue
         seen[id(node)] = node
         if len(seen) > NODES_MAX:
-            raise ConfigError(f"more than {NODES_MAX} ops and graphs in one code location")
+            raise ConfigError(f"This code location exceeds the limit of {NODES_MAX} ops and graphs.")
         if isinstance(node, dg.OpDefinition):
             yield node
         elif isinstance(node, dg.GraphDefinition):
@@ -331,7 +331,9 @@ def ops_of(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
             if node.is_executable:
                 pending.append(node.node_def)
         elif isinstance(node, CacheableAssetsDefinition):
-            raise ConfigError("CacheableAssetsDefinition cannot be governed: give the assets that it builds")
+            raise ConfigError(
+                "Comity cannot govern a CacheableAssetsDefinition. Pass the assets that it builds instead."
+            )
 
 
 def assets_defs_of(definitions: dg.Definitions) -> Iterator[dg.AssetsDefinition]:

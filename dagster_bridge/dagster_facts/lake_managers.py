@@ -110,7 +110,8 @@ def mode_of(manager: Any, context: Any) -> Mode:
     keeps_rows = mode not in (None, "overwrite")
     replaces_schema = new_schema and not keeps_rows and not columns
     rebuild = (
-        f"To rebuild the table without its old rows, materialize it once with the metadata {_REBUILD[kind]}"
+        "To rebuild the table without its existing rows, materialize it once with the metadata"
+        f" {_REBUILD[kind]}."
     )
     retype = DROP_FIRST if kind == _ICEBERG or columns else rebuild
     return Mode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))

@@ -186,7 +186,7 @@ def _partitions(
         with partition_loading_context(dynamic_partitions_store=instance):
             if definition is not None and not definition.has_partition_key(partition):
                 # A run for a partition that cannot exist would wait forever.
-                raise ConfigError(f"there is no partition {partition}")
+                raise ConfigError(f"Partition {partition} does not exist.")
         return (partition,)
     first, last = run.tags.get(ASSET_PARTITION_RANGE_START_TAG), run.tags.get(ASSET_PARTITION_RANGE_END_TAG)
     if first is None or last is None or definition is None:

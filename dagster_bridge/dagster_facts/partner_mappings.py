@@ -44,8 +44,8 @@ def require_safe_mappings(
             if problem := _explain_unsafe_mapping(graph, child, parent, partitions):
                 metadata = {ASSET_KEY: name_of(graph, parent)}
                 raise ConfigError(
-                    f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. To declare the"
-                    " partitioning yourself, add this to your assets:"
+                    f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. To declare"
+                    " the partitioning yourself, add this to your assets:"
                     f" dg.AssetSpec({list(parent.path)!r}, partitions_def=..., metadata={metadata!r})"
                 )
 
@@ -64,8 +64,8 @@ def _explain_unsafe_mapping(
     if has_unknown_partitioning(graph, parent):
         problem = _find_problem(graph, child, parent, partitions)
         return problem and (
-            f"{problem}. The asset's partitioning is unknown. A writer reports it only if it shares the asset with"
-            " you, writes it with Dagster, and runs Comity 0.6.0 or later"
+            f"{problem}. The partner asset's partitioning is unknown. A partner reports it only if they"
+            " share the asset with you, write it with Dagster, and run Comity 0.6.0 or later"
         )
     reader, source = graph.get(child).partitions_def, graph.get(parent).partitions_def
     if reader is None or source is None or len(list_dimensions(reader)) == len(list_dimensions(source)):
@@ -75,7 +75,10 @@ def _explain_unsafe_mapping(
         map(source.has_partition_key, partitions)
     )
     if is_matched_by_key and not has_keys:
-        return "Dagster finds no dimension that both have in common. A partner's dynamic partitions are static here"
+        return (
+            "Dagster found no partition dimension that the two assets have in common. A partner's dynamic"
+            " partitions appear as static partitions in your project"
+        )
     return ""
 
 
@@ -90,20 +93,25 @@ def _find_problem(
     is_multi = isinstance(reader.partitions_def, dg.MultiPartitionsDefinition)
     needs_dimensions = isinstance(mapping, dg.MultiToSingleDimensionPartitionMapping) and not is_multi
     if needs_dimensions or isinstance(mapping, _STRUCTURED_MAPPINGS):
-        return f"{type(mapping).__name__} needs the time windows or dimensions of its partitions"
+        return f"{type(mapping).__name__} requires the time windows or dimensions of the upstream partitions"
     marker = source.metadata[PARTITIONING]
     if isinstance(mapping, dg.AllPartitionMapping) and getattr(marker, "value", marker) == TRUNCATED:
-        return f"it reads all partitions, but only {len(keys):,} of them could be listed"
+        return f"it depends on all upstream partitions, but only {len(keys):,} of them could be listed"
     if isinstance(mapping, dg.LastPartitionMapping) and not _are_sortable(keys):
-        return "the order of its partitions is unknown, so the last one cannot be determined"
+        return "the order of the upstream partitions is unknown, so the last one cannot be determined"
     if not isinstance(mapping, dg.IdentityPartitionMapping) or reader.partitions_def is None:
         return ""
     if parent not in reader.partition_mappings and not _have_same_windows(keys, reader.partitions_def):
         return (
-            f"its partitions ({first_of(keys)}) may cover different periods than those of the reading asset"
+            f"the upstream partitions ({first_of(keys)}) may cover different time periods than the"
+            " downstream partitions"
         )
     missing = sorted(set(partitions).difference(keys))
-    return f"it has no partition {first_of(missing)}, only {first_of(keys)}" if missing else ""
+    return (
+        f"the upstream asset has no partition {first_of(missing)} (available: {first_of(keys)})"
+        if missing
+        else ""
+    )
 
 
 def _are_sortable(keys: Sequence[str]) -> bool:

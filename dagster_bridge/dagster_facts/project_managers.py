@@ -185,8 +185,8 @@ def table_kept(
         for name in withheld:
             if re.search(rf"\b{re.escape(name)}\b", str(dimension.partition_expr), re.IGNORECASE):
                 message = (
-                    f"the permit withholds the column {name!r}, by which the database finds the rows of a partition."
-                    " Name another column in `partition_expr`"
+                    f"The permit withholds column {name!r}, which the database uses to find a partition's"
+                    " rows. Use a different column in `partition_expr`."
                 )
                 raise unwritable("restriction_not_enforceable", message)
     table = table._replace(partition_dimensions=None, columns=None)
@@ -222,8 +222,9 @@ def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None
         name = storing.asset_key.to_user_string()
         raise unwritable(
             "columns_changed",
-            f"{type(manager).__name__} cannot load the version before, so nobody can tell which columns its table has"
-            f" ({_in_short(exc)}). If that version is gone for good, run `dagster asset wipe {name}`",
+            f"Cannot determine the columns of the existing table, because {type(manager).__name__} failed to"
+            f" load the previous version ({_in_short(exc)}). If that version no longer exists, run `dagster"
+            f" asset wipe {name}`.",
         ) from exc
     columns = getattr(table, "columns", None)
     return None if columns is None else KeptTable("", tuple(map(str, columns)))
@@ -245,8 +246,8 @@ def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | Non
     listed = _nullable_by_column(client, storing, table)
     if listed is not None and not listed:
         return None
-    what = "it cannot be read" if listed else "its database does not say whether the table exists"
-    message = f"nobody can tell which columns the table {name} has: {what} ({error})"
+    what = "it cannot be read" if listed else "the database does not report whether it exists"
+    message = f"Cannot determine the columns of table {name}, because {what} ({error})."
     raise unwritable("columns_changed", message)
 
 
@@ -327,7 +328,11 @@ class _TransactionalClient:
                     # A lost connection has undone everything already.
                     with contextlib.suppress(Exception):
                         connection.rollback()
-                    context.log.info("Comity: %s.%s keeps its old rows", table.schema, table.table)
+                    context.log.info(
+                        "Comity: Rolled back the write to %s.%s. Its existing rows are unchanged.",
+                        table.schema,
+                        table.table,
+                    )
                 raise
             finally:
                 self._begun = None

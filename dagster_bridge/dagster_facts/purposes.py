@@ -61,8 +61,8 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
                 f"{purpose} in the {first_of(places)}" for purpose, places in sorted(named.items())
             )
             raise ConfigError(
-                f"{assets.node_def.name} materializes assets for different purposes ({listing}): write a function for"
-                f" each purpose, or name the same in {PURPOSE_KEY}"
+                f"{assets.node_def.name} materializes assets for different purposes ({listing}). Write a"
+                f" separate function for each purpose, or set {PURPOSE_KEY} to the same value everywhere."
             )
         for purpose in named:
             by_asset |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}
@@ -71,7 +71,7 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
 
 def _declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]:
     """The purposes that a function and its assets name, each with the place where it stands."""
-    places: list[tuple[str, Mapping[str, Any]]] = [("tags of the op", assets.node_def.tags)]
+    places: list[tuple[str, Mapping[str, Any]]] = [("op's tags", assets.node_def.tags)]
     for key, spec in assets.specs_by_key.items():
         places += [(f"metadata of {key.to_user_string()}", spec.metadata)]
         places += [(f"tags of {key.to_user_string()}", spec.tags)]
@@ -79,6 +79,8 @@ def _declared_purposes(assets: dg.AssetsDefinition) -> Iterator[tuple[str, str]]
         entry = values.get(PURPOSE_KEY)
         purpose = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
         if purpose is not None and (not isinstance(purpose, str) or not purpose):
-            raise ConfigError(f"{PURPOSE_KEY} in the {where} is {purpose!r:.80}, not the name of a purpose")
+            raise ConfigError(
+                f"Invalid {PURPOSE_KEY} in the {where}: expected a purpose name, got {purpose!r:.80}."
+            )
         if purpose is not None:
             yield where, purpose

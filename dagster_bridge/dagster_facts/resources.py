@@ -63,7 +63,7 @@ def _resource(within: Any, path: str) -> Generator[object]:
         try:
             resource = reduce(getattr, attributes, getattr(built, key))
         except AttributeError as exc:
-            raise ConfigError(f"the connection {path!r} is not found: {exc}") from exc
+            raise ConfigError(f"Cannot find the connection {path!r}: {exc}") from exc
         yield resource
 
 
@@ -76,7 +76,10 @@ def _build_resource(
 ) -> object:
     """A resource and those that it needs, until the stack is closed."""
     if key not in definitions:
-        raise ConfigError(f"the project has no resource {key!r}: it has {', '.join(sorted(definitions))}")
+        raise ConfigError(
+            f"The project has no resource named {key!r}. Available resources:"
+            f" {', '.join(sorted(definitions))}."
+        )
     needed = {name: definitions[name] for name in get_transitive_required_resource_keys({key}, definitions)}
     config = {name: settings for name, settings in configured.items() if name in needed}
     return stack.enter_context(dg.build_resources(needed, resource_config=config, **options))

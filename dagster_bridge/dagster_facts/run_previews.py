@@ -80,8 +80,8 @@ def resolve_preview(run: dg.DagsterRun, loaded_for: str) -> str:
     preview = parse_preview(run.tags[PREVIEW_TAG], f"the run tag {PREVIEW_TAG}")
     if loaded_for not in ("", preview):
         raise ConfigError(
-            f"the run belongs to {preview}, but its definitions were loaded for {loaded_for}. Launch a new run,"
-            f" and make sure that no worker has a different value for {PREVIEW_VARIABLE}"
+            f"The run belongs to {preview}, but its definitions were loaded for {loaded_for}. Launch a new"
+            f" run, and make sure that no worker has a different value for {PREVIEW_VARIABLE}."
         )
     return preview
 

@@ -79,7 +79,7 @@ def _of_model(
             is_its = project.name == manifest["metadata"].get("project_name")
             if is_its and (lists := project.of_node(manifest, model)):
                 return replace(of_op(), lists=[*of_op().lists, *lists])
-    raise ConfigError(f"{model} has no source")
+    raise ConfigError(f"Cannot find the source files of {model}.")
 
 
 def _source(code: Code, assets: dg.AssetsDefinition) -> Source:

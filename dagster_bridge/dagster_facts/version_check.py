@@ -152,8 +152,8 @@ def importing() -> Generator[None]:
     """
     if importlib.util.find_spec("dagster") is None:
         raise ModuleNotFoundError(
-            "comity.dagster_bridge needs Dagster. Install it from where Comity was installed:"
-            " pip install '/path/to/comity[dagster]'",
+            "comity.dagster_bridge requires Dagster. Install the `dagster` extra from the same source as"
+            " Comity: pip install '/path/to/comity[dagster]'",
             name="dagster",
         )
     try:
@@ -200,15 +200,15 @@ def _require_supported() -> None:
     version = _version()
     if not first <= tuple(int(part) for part in version.split(".")[:2] if part.isdigit()) < below:
         raise ConfigError(
-            f"Dagster {version} is not known to this version of Comity: install a version from"
-            f" {'.'.join(map(str, first))}, below {'.'.join(map(str, below))}"
+            f"This version of Comity does not support Dagster {version}. Install"
+            f" dagster>={'.'.join(map(str, first))},<{'.'.join(map(str, below))}."
         )
 
 
 def _changed_names_error(gone: Iterable[str]) -> ConfigError:
     return ConfigError(
-        f"Dagster {_version()} has changed {', '.join(gone)}, which Comity needs: install an earlier version of"
-        " Dagster, or a later one of Comity"
+        f"Dagster {_version()} changed internal APIs that Comity depends on: {', '.join(gone)}. Downgrade"
+        " Dagster or upgrade Comity."
     )
 
 

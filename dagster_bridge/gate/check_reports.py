@@ -23,8 +23,9 @@ from comity.steps.tables.formats import unwritable
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""
 _CURE: Final = (
-    "Return an AssetCheckResult from an @asset_check that loads the asset, or whose asset names its location in"
-    " comity/data. To block a version by hand, run `comity invalidate`."
+    "To have a result recorded, return an AssetCheckResult from an @asset_check that loads the asset, or"
+    " set the asset's location in its `comity/data` metadata. To block a version manually, run `comity"
+    " invalidate`."
 )
 
 
@@ -80,7 +81,7 @@ class CheckReports:
     def require_none_bars(self, asset: str) -> None:
         """Raise `UnwritableError` if a blocking check has failed for the version that is about to be promoted."""
         if (check := self._failed_blocking.get(asset)) is not None:
-            raise unwritable("check_failed", f"its check {check} has failed, and blocks", check=check)
+            raise unwritable("check_failed", f"The blocking asset check {check} failed.", check=check)
 
     def promoted(self, asset: str, partition: str, version: str) -> None:
         """Report the results that waited for this version. Raises `NodeUnavailable` as `look`."""
@@ -101,11 +102,11 @@ class CheckReports:
             self.client.check(replace(form, realm=self.realm))
         except NodeError as exc:
             if not form.passed:
-                what = f"that {form.check} failed in {form.asset} is not recorded"
+                what = f"Cannot record that check {form.check} failed for {form.asset}"
                 raise unavailable(what, exc) from exc
             if context is not None:
                 # The run can go on: a check that passed bars nobody.
-                context.log.warning("Comity: that %s passed is not recorded: %s", form.check, exc)
+                context.log.warning("Comity: Could not record that check %s passed: %s", form.check, exc)
 
 
 def evaluations_in(context: StepExecutionContext, result: object) -> Iterator[dg.AssetCheckEvaluation]:
@@ -121,7 +122,7 @@ def evaluations_in(context: StepExecutionContext, result: object) -> Iterator[dg
         except DagsterInvariantViolationError:
             # Dagster raises the same error, except for an observable source asset: there it drops the result.
             context.log.warning(
-                "Comity: the step declares no check for a result, so it does not count. %s", _CURE
+                "Comity: Ignoring a check result, because the step declares no matching check. %s", _CURE
             )
 
 
@@ -129,8 +130,8 @@ def say_not_counted(context: StepExecutionContext, evaluation: dg.AssetCheckEval
     """Say in the step's log that a result is not recorded. For a failed check, that is a warning."""
     say = context.log.info if evaluation.passed else context.log.warning
     say(
-        "Comity: the check %s of %s has %s, and does not count: this step has neither verified nor written the version"
-        " that was checked. %s",
+        "Comity: Check %s on %s %s, but the result was not recorded, because this step neither verified nor"
+        " wrote the version that was checked. %s",
         evaluation.check_name,
         evaluation.asset_key.to_user_string(),
         "passed" if evaluation.passed else "failed",

@@ -35,7 +35,10 @@ def note_inputs_of_graph(step: GovernedStep, context: StepExecutionContext) -> N
             try:
                 value = load(partition)
             except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-                text = "Comity: %s cannot be loaded again in this op (%s), so no output is compared with its values."
+                text = (
+                    "Comity: Could not reload %s in this op (%s), so the outputs are not checked for copies"
+                    " of its values."
+                )
                 context.log.warning(text, name, type(exc).__name__)
             else:
                 step.note_loaded(name, value, partition)
@@ -70,7 +73,7 @@ def compared(
                     tables[partition] = seen_in(data_at(place, partition))
         return tables
 
-    with refusing(WriteRefused, f"{name} is not recorded", step.answer):
+    with refusing(WriteRefused, f"{name} was not recorded", step.answer):
         value = step.compare(name, output.value, describe)
     step.compared_ahead.add(name)
     if step.answer.intent != intent_before:

@@ -13,6 +13,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.gate import Gate
 from comity.node.client import NodeError
 from comity.protocol.errors import ConfigError
+from comity.steps.tables.formats import as_sentence
 
 NAME: Final = "comity_copies"
 """The sensor of the IO manager under the key `io_manager`. That of another IO manager ends with its key."""
@@ -40,16 +41,18 @@ def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
         try:
             copied, problems = manager.process_config_and_initialize().copy_approved(gate.client(), COPYING_S)
         except (NodeError, ConfigError) as exc:
-            return dg.SkipReason(f"nothing was copied: {exc}")
+            return dg.SkipReason(f"Nothing was copied: {exc}")
         for problem in problems[:PROBLEMS_SAID_MAX]:
             context.log.warning("Comity: %s", problem)
-        summary = f"approved versions that were copied: {len(copied)}"
-        return dg.SkipReason("; ".join([summary, *problems[:PROBLEMS_SAID_MAX]]))
+        summary = f"Approved versions copied: {len(copied)}"
+        return dg.SkipReason(" ".join([f"{summary}.", *map(as_sentence, problems[:PROBLEMS_SAID_MAX])]))
 
     return dg.SensorDefinition(
         name=NAME if key == "io_manager" else f"{NAME}_{key}",
         evaluation_fn=look,
         default_status=dg.DefaultSensorStatus.RUNNING,
-        description="Copies versions to partners when they are approved (`each_version`), and deletes copies"
-        " that are out of date. It starts no runs.",
+        description=(
+            "Copies versions to partners once they are approved (`each_version`) and deletes out-of-date"
+            " copies. This sensor never launches runs."
+        ),
     )

@@ -121,7 +121,8 @@ def say_set_aside(log: dg.DagsterLogManager, name: str, built: BuiltModel) -> No
         log.warning("Comity: %s", warning)
     if built.set_aside:
         log.warning(
-            "Comity: older rows of %s exceeded its permit. They are in %s now, and their permitted part stays",
+            "Comity: The existing rows of %s contained data that its permit does not allow. The original"
+            " rows were moved to %s, and the table now contains only the permitted data.",
             name,
             built.set_aside,
         )
@@ -133,14 +134,14 @@ def say_left_out(log: dg.DagsterLogManager, answer: StepAnswer, names: Sequence[
         return
     reasons = {AssetName.of_id(output.asset).path: _reason(output) for output in answer.left_out}
     lines = [
-        f"{name}: {reasons.get(name, 'the permit does not list it')}" for name in names[:LEFT_OUT_SAID_MAX]
+        f"{name}: {reasons.get(name, 'not included in the permit')}" for name in names[:LEFT_OUT_SAID_MAX]
     ]
     more = len(names) - len(lines)
     log.warning(
-        "Comity: dbt does not build %d of the selected models:\n%s%s",
+        "Comity: dbt will skip %d of the selected models:\n%s%s",
         len(names),
         "\n".join(lines),
-        f"\nand {more} more, which `comity why` lists" if more else "",
+        f"\nand {more} more (run `comity why` to list them)" if more else "",
     )
 
 

@@ -77,7 +77,7 @@ def require_enforceable(
         if manager is None and kind is not NoneType:
             continue
         if obstacle := under_permit.obstacle(kind, is_held=store_can_restrict):
-            raise _refusal(under_permit, f"{obstacle}. The step does not begin")
+            raise _refusal(under_permit, f"{obstacle} The step was not started.")
 
 
 def refused_late(

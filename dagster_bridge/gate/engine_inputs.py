@@ -73,7 +73,7 @@ class EngineInput:
             return
         made = sources & self.context.assets_def.keys if self.context.assets_def else set[dg.AssetKey]()
         if made:
-            raise self._view_error(f"this step makes {min(made).to_user_string()} anew")
+            raise self._view_error(f"this step rematerializes its source {min(made).to_user_string()}")
         whole = getattr(graph, "source_asset_graph", graph)
         names = sorted(name_of(whole, view) for view in views)
         for partition in partitions:
@@ -82,19 +82,22 @@ class EngineInput:
             if is_hashed:
                 continue
             if answer.changed_sources:
-                raise self._view_error(f"{answer.changed_sources[0]} has another version now")
+                raise self._view_error(
+                    f"its source {answer.changed_sources[0]} has changed since the view was recorded"
+                )
 
     def _view_answer(self, partition: str, views: list[str]) -> ReadAnswer:
         form = ReadForm(self.course.answer.intent, self.name, UNBOUND.digest, 0, partition, views=views)
         try:
             return self.course.client.read(form)
         except NodeError as exc:
-            raise unanswered(ReadRefused, f"{self.name} cannot be verified", exc) from exc
+            raise unanswered(ReadRefused, f"Cannot verify {self.name}", exc) from exc
 
     def _view_error(self, why: str) -> ReadRefused:
         text = (
-            f"{self.name} is a view, and {why}, so the record of this step would name a version that it has not read."
-            f" Materialize {self.name} again, with any views between the two: select them in the same run"
+            f"{self.name} is a view, and {why}. This step's lineage would therefore refer to a version that"
+            f" it did not read. Materialize {self.name} again, and select any intermediate views in the same"
+            " run."
         )
         return ReadRefused(text, [TermForm("content_changed", message=text)], self.course.answer)
 
@@ -110,7 +113,7 @@ class EngineInput:
         is_engine_table = hashed_in_engine or (not has_digest and self.is_declared)
         if not is_engine_table:
             return False
-        with contextlib.ExitStack() as stack, refusing(ReadRefused, f"{self.name} is not verified", None):
+        with contextlib.ExitStack() as stack, refusing(ReadRefused, f"Cannot verify {self.name}", None):
             target = _table_of_manager(manager, loading, stack) if has_digest else None
             if target is not None:
                 self._compare(lambda: contextlib.nullcontext(target))
@@ -156,8 +159,8 @@ class EngineInput:
             if not is_table(value):
                 return value
         text = (
-            f"{self.name} is a table in an engine, and {type(manager).__name__} does not have its rows: name it in"
-            " `deps` and read it with SQL, or give the asset the IO manager of its database"
+            f"{self.name} is stored in a database table, so {type(manager).__name__} cannot load its rows."
+            " Add the asset to `deps` and read it with SQL, or assign it the IO manager for its database."
         )
         raise ReadRefused(text, [TermForm("input_not_bound", {"asset": self.name})], self.course.answer)
 
@@ -177,7 +180,7 @@ class EngineInput:
         name, node = self.name, self.context.job_def.asset_layer.get(self.key)
         with (
             contextlib.ExitStack() as stack,
-            refusing(ReadRefused, f"{name} is not verified", self.course.answer),
+            refusing(ReadRefused, f"Cannot verify {name}", self.course.answer),
         ):
             target = cache(lambda: stack.enter_context(connect()))
 
@@ -196,7 +199,7 @@ class EngineInput:
                 except FileMissingError as exc:
                     # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
                     if is_in_engine(media_type):
-                        raise missing(f"{name} is not in its declared place: {exc}", name) from exc
+                        raise missing(f"{name} was not found at its declared location: {exc}", name) from exc
                 except ReadRefused as exc:
                     is_unrecorded_partition = bool(partition) and exc.codes == ["lineage_missing"]
                     if not is_unrecorded_partition or target().has_rows(belongs(partition)):

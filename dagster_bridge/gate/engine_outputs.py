@@ -50,10 +50,13 @@ class TableOutput(EngineOutput):
     def apply(self) -> None:
         step, name = self._step, name_in(self._context, self._key)
         if step.seals(name):
-            text = f"policy seals {name}, and its engine would hold it in clear: return a data frame"
+            text = (
+                f"The policy requires {name} to be sealed, but its database would store it unencrypted."
+                " Return a DataFrame instead."
+            )
             raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], step.answer)
         step.require_own_table(self._context, self._key)
-        with refusing(WriteRefused, f"{name} is not recorded", step.answer):
+        with refusing(WriteRefused, f"{name} was not recorded", step.answer):
             step.require_same_code()
             step.checks.require_none_bars(name)
         super().apply()
@@ -70,7 +73,7 @@ class TableOutput(EngineOutput):
     def stored(self) -> Mapping[str, MeasuredVersion]:
         step, contents = self._step, super().stored()
         step.note_place(
-            self._context, self._key, place_digest(next(iter(contents.values())).dataset), "its engine"
+            self._context, self._key, place_digest(next(iter(contents.values())).dataset), "its database"
         )
         for permitted in self.permitted:
             if contents[permitted.partition].bound_by != "nothing":

@@ -75,9 +75,10 @@ class EngineTables:
         key = next(iter(keys), None)
         if key is not None:
             text = (
-                f"{name_in(context, key)} has a table in an engine, and a trial could replace production's rows: try it"
-                " in a preview with a database of its own, and say so with govern(defs, preview_writes='allow'). If"
-                " its function returns a data frame, say that in its annotation"
+                f"{name_in(context, key)} is stored in a database table, so a trial run could overwrite"
+                " production data. Run it in a preview that has a separate database, and confirm this with"
+                " govern(defs, preview_writes='allow'). If the asset's function returns a DataFrame, add"
+                " that return type annotation instead."
             )
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
 
@@ -87,8 +88,8 @@ class EngineTables:
         table = self.table(context, key)
         if table is None:
             raise ConfigError(
-                f"its function returns a Query, and nobody has named its table: give a comity.Table in the asset's"
-                f" metadata ({DATA}), or in govern(defs, data=...)"
+                "The asset's function returns a Query, but no target table is configured. Set a"
+                f" comity.Table in the asset's `{DATA}` metadata or in govern(defs, data=...)."
             )
         with opened(with_resource(table, context), "/".join(key.path)) as target:
             yield replace(target, log=context.log)
@@ -96,7 +97,7 @@ class EngineTables:
     def place(self, context: StepExecutionContext, key: dg.AssetKey) -> str:
         """A digest of the place of an output's table; empty if it does not exist. Raises as `publish`."""
         with (
-            refusing(WriteRefused, f"{name_in(context, key)} is not written", None),
+            refusing(WriteRefused, f"{name_in(context, key)} was not written", None),
             self.opened(context, key) as target,
         ):
             return place_digest(target.dataset())
@@ -116,7 +117,7 @@ class EngineTables:
                 declared columns or old rows exceed the permit, or no check can prove an obligation, such as masking.
         """
         with refusing(
-            WriteRefused, f"the work on {name_in(context, key)} does not begin", under_permit.answer
+            WriteRefused, f"Cannot start materializing {name_in(context, key)}", under_permit.answer
         ):
             if not has_query:
                 require_checkable(under_permit.permitted, under_permit.declared)
@@ -150,7 +151,7 @@ class EngineTables:
 
         self.require_no_trial(context, [key])
         with (
-            refusing(WriteRefused, f"{name_in(context, key)} is not written", answer),
+            refusing(WriteRefused, f"{name_in(context, key)} was not written", answer),
             self.opened(context, key) as target,
         ):
             require_together(permitted)
@@ -176,7 +177,10 @@ class EngineTables:
         read = target.among(tables_read(target, query.sql), same_connection)
         declared = {read.get("/".join(asset_key.path)) for asset_key in (key, *graph.get(key).parent_keys)}
         if undeclared := sorted(asset for asset, name in read.items() if name not in declared):
-            text = f"the query reads the table of {', '.join(undeclared)}, which is not an input: add that to `deps`"
+            text = (
+                "The query reads the table of an asset that is not a declared input. Add"
+                f" {', '.join(undeclared)} to `deps`."
+            )
             raise unwritable("query_invalid", text)
 
     def after_work(
@@ -208,7 +212,7 @@ class EngineTables:
     def _look_after(
         self, context: StepExecutionContext, key: dg.AssetKey, under_permit: OutputUnderPermit
     ) -> dict[str, MeasuredVersion]:
-        what = f"the function has run, and {name_in(context, key)} is not recorded"
+        what = f"The function ran, but {name_in(context, key)} was not recorded"
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             filters = _partition_filters(context, key, target)
             subject = subject_column(metadata_in(context, key))
@@ -229,10 +233,10 @@ class EngineTables:
         """
         if not under_permit.must_see or self.is_trial or self.table(context, key) is None:
             return
-        what = f"the function has run, and {name_in(context, key)} is not recorded"
+        what = f"The function ran, but {name_in(context, key)} was not recorded"
         with refusing(WriteRefused, what, under_permit.answer), self.opened(context, key) as target:
             engine = target.engine
-            with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
+            with engine.shielded(f"Cannot read {target}", hides=True), engine.transaction(writes=False):
                 name = engine.find_table(target.name)
                 if name is None:
                     return
@@ -241,7 +245,7 @@ class EngineTables:
                 if is_view:
                     return
                 for belongs in _partition_filters(context, key, target).values():
-                    rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
+                    rows = EngineRows(engine, target.rows(belongs), "added_to", f"Table {target.sql}")
                     require_within(rows, under_permit.permitted)
 
 

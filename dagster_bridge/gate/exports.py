@@ -56,7 +56,7 @@ def send_if_unseen(
         return
     kind = NoneType if value is NoValueSentinel else value.__class__
     if issubclass(kind, NO_ROWS):
-        what = f"the function has run, and {name_in(context, key)} is not recorded"
+        what = f"The function ran, but {name_in(context, key)} was not recorded"
         with refusing(WriteRefused, what, step.answer):
             step.exports.send_unseen(under_permit.permitted, step.answer, no_table(kind))
 

@@ -21,6 +21,7 @@ import msgspec
 from comity.node.client import TermForm
 from comity.protocol.errors import ComityError
 from comity.steps.course import errors
+from comity.steps.tables.formats import as_sentence
 
 OUTCOME: Final = "comity/outcome"
 """On a materialization or failure: `execute`, `restrict`, `refuse`, `defer`, `held` or `unavailable`. As the launch
@@ -141,7 +142,9 @@ def failure_of(error: errors.StepError) -> GovernanceFailure:
         metadata[INTENT] = dg.MetadataValue.text(error.intent)
         metadata[VOTES] = dg.MetadataValue.json(dict(error.answer.votes))
     retry_may_help = error.outcome == "unavailable" and not error.has_appended
-    description = f"Comity: {error}. {errors.APPENDED}" if error.has_appended else f"Comity: {error}"
+    description = (
+        f"Comity: {as_sentence(error)} {errors.APPENDED}" if error.has_appended else f"Comity: {error}"
+    )
     failure = _FAILURES[type(error)](description=description, metadata=metadata, allow_retries=retry_may_help)
     failure.local, failure.retryable = error.is_local, error.retryable
     return failure

@@ -99,8 +99,9 @@ from comity.steps.project_stores.kept_content import DataPlace
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""
 _RUN_AGAIN: Final = (
-    "When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same"
-    " step of the same job with the same inputs. If a run materializes the inputs again, it needs new approvals."
+    "Once that requirement is met, re-execute the run from the failed step in Dagster. An approval is valid"
+    " only for the same step of the same job with the same inputs, so a run that rematerializes the inputs"
+    " needs new approvals."
 )
 _ALLOW_IGNORED: Final = (
     "Comity: preview_writes='allow' is ignored, because this process loaded its definitions outside the run's preview"
@@ -354,8 +355,8 @@ class Gate:
                 self._client = client_of(options.home)
             else:
                 raise ConfigError(
-                    f"{NO_NODE}, or give govern(defs, home=...). Tests of a project run without a node with"
-                    " comity.dagster_bridge.ungoverned_tests"
+                    f"{NO_NODE} You can also pass the node directory with govern(defs, home=...). To run a"
+                    " project's tests without a node, use comity.dagster_bridge.ungoverned_tests."
                 )
         return self._client
 
@@ -392,16 +393,16 @@ class Gate:
         if isinstance(options.home, LocalNode) and options.home.ruled:
             return
         if outputs := sorted(assets_concerned(context)[0]):
-            why = f"no policy is enforced for {', '.join(outputs)}, so it"
+            why = f"no policy is enforced for {', '.join(outputs)}"
         elif in_place := list(written_in_place(context)):
             name, writer = in_place[-1]
-            why = f"{writer} keeps {name} in production's location, so it"
+            why = f"{writer} stores {name} in the production location"
         else:
             return
         raise StepRefused(
-            f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"
-            " cover it outside of audit mode, or give previews stores of their own, and say so with"
-            " govern(defs, preview_writes='allow')",
+            f"Step {context.step.key} runs in {preview}, but it would overwrite production data, because"
+            f" {why}. Either cover the output with a policy that is not in audit mode, or configure separate"
+            " storage for previews and confirm this with govern(defs, preview_writes='allow').",
             [TermForm("preview_not_apart", {"realm": preview})],
         )
 
@@ -432,7 +433,7 @@ class Gate:
         options = self.resolve_options(context)
 
         def log_wait(answer: StepAnswer, needs: str, left_s: float) -> None:
-            text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
+            text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
             context.log.info(text, facts.form.step, left_s, needs, answer.intent[:INTENT_SHOWN])
 
         try:
@@ -448,7 +449,7 @@ class Gate:
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
             if not waited and not may_govern(self.options.home, facts.made, facts.origins):
                 return None
-            what = f"step {step_key} may be governed and cannot be decided"
+            what = f"Step {step_key} may be covered by a policy, but Comity could not get a decision"
             raise unavailable(what, exc) from exc
         except NodeError as exc:
             if not isinstance(exc, DENIED) and self._is_in_audit_mode(facts):

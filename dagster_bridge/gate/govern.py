@@ -203,19 +203,21 @@ def _check_options(
     ticket: Path | str | None,
 ) -> None:
     if (socket is None) != (not token):
-        raise ConfigError("govern() takes socket and token together, or the node directory alone")
+        raise ConfigError(
+            "govern() requires `socket` and `token` together. Pass both, or pass only the node directory."
+        )
     if requester is not None and ticket is not None:
-        raise ConfigError("govern() takes a requester or a ticket, not both")
+        raise ConfigError("govern() accepts either `requester` or `ticket`, not both.")
     if credential and (requester is not None or ticket is not None):
-        raise ConfigError("govern() takes the credential of automation, or somebody who asks, not both")
+        raise ConfigError("govern() cannot combine an automation `credential` with `requester` or `ticket`.")
 
 
 def _check_definitions(definitions: object) -> None:
     check_dagster()
     if not isinstance(definitions, dg.Definitions):
-        advice = "; govern what @definitions makes inside of its function: return govern(defs)"
+        advice = " With @definitions, call govern() inside the decorated function: return govern(defs)"
         raise ConfigError(
-            f"govern() takes dg.Definitions, not {type(definitions).__name__}"
+            f"govern() expects dg.Definitions, got {type(definitions).__name__}."
             + (advice if callable(definitions) else "")
         )
     warn_of_misspelled(definitions)
@@ -238,7 +240,8 @@ def _place_gates(definitions: dg.Definitions, gate: Gate) -> None:
             place_gate(op, gate)
         elif not isinstance(earlier_gate, Gate) or earlier_gate.options != gate.options:
             raise ConfigError(
-                f"op {op.name} is governed already, with other options: govern all definitions in one call"
+                f"Op {op.name} is already governed with different options. Pass all definitions to a single"
+                " govern() call."
             )
         elif earlier_gate is not gate:
             # The last call knows all resources.
@@ -263,7 +266,10 @@ def _measure_code(code_root: Path | str | None) -> tuple[CodeMeasurement, Path |
     caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_caller(caller.f_globals, code_root)
     if code is None:
-        raise ConfigError("govern() is called from no file: name the code with code_root=...")
+        raise ConfigError(
+            "govern() was not called from a file, so Comity cannot locate your code. Specify its directory"
+            " with code_root=..."
+        )
     # Not at the first step: packages may be installed or removed before it, after they were imported.
     if not is_step_process():
         pass_on_distributions()
@@ -289,4 +295,8 @@ def warn_of_misspelled(definitions: dg.Definitions) -> None:
         for name in published:
             near = difflib.get_close_matches(name, names.difference(published), n=1)
             if name not in names and "*" not in name and near:
-                log.warning("`publish` names %s, which is not an asset here: did you mean %s?", name, near[0])
+                log.warning(
+                    "`publish` lists %s, which is not an asset in this code location. Did you mean %s?",
+                    name,
+                    near[0],
+                )

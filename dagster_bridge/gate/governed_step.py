@@ -206,7 +206,8 @@ class GovernedStep(Course):
         """Raise `WriteRefused` in a dry, sampled or isolated run, or as `require_apart`: `writer` would overwrite."""
         if self.answer.way != "staged":
             raise WriteRefused(
-                f"{asset} is to be kept apart ({self.answer.way}), and {writer} cannot do that",
+                f"{asset} must be kept separate from production data (execution mode {self.answer.way}), but"
+                f" {writer} does not support that.",
                 [TermForm("not_kept_apart", {"way": self.answer.way})],
                 self.answer,
             )
@@ -219,9 +220,9 @@ class GovernedStep(Course):
         """
         if self.answer.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
-                f"{asset} is materialized in {self.answer.apart}, and {writer} would put it in the place of"
-                " production's data: give previews a store of their own, and say so with govern(defs,"
-                " preview_writes='allow')",
+                f"{asset} is being materialized in {self.answer.apart}, but {writer} would overwrite"
+                " production data. Configure separate storage for previews, and confirm this with"
+                " govern(defs, preview_writes='allow').",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )
@@ -240,9 +241,10 @@ class GovernedStep(Course):
             return
         if self.may_govern(self.origins | {AssetName.of_id(output.asset).path}):
             raise WriteRefused(
-                f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data are"
-                f" stored, so nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it"
-                " with govern(defs, unbound_writes='allow')",
+                f"{output.asset} is governed, but {writer_of(context, output_name)} does not report where"
+                " the data is stored, so the data could never be verified. Specify the location in the"
+                f" asset's `{DATA}` metadata, or allow unverifiable outputs with govern(defs,"
+                " unbound_writes='allow').",
                 [TermForm("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
@@ -254,9 +256,10 @@ class GovernedStep(Course):
         key = context.step.step_output_named(output_name).properties.asset_key
         if key is not None and is_virtual(context.job_def.asset_layer.asset_graph, key):
             raise WriteRefused(
-                f"{output.asset} is a virtual asset, and would have no content hash. A view changes with its sources,"
-                " so later records would name versions that their steps did not read. Return its table, or name the"
-                f" view with comity.Table in the asset's metadata ({DATA})",
+                f"{output.asset} is a virtual asset and would be recorded without a content hash. Because a"
+                " view changes with its sources, downstream records would refer to versions that their"
+                " steps did not read. Return the table, or declare the view as a comity.Table in the"
+                f" asset's `{DATA}` metadata.",
                 [TermForm("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
@@ -362,13 +365,13 @@ class GovernedStep(Course):
 
         Any custom type check counts, also that of an inner type, whatever it reports.
         """
-        why = "may be written only in part" if self.withholds else "is sealed"
+        why = "is restricted by its permit" if self.withholds else "is sealed"
         for output in context.op_def.output_defs:
             if reports_values(output.dagster_type):
                 raise WriteRefused(
-                    f"the output of step {self.name} {why}, and the check of its type"
-                    f" {output.dagster_type.display_name} would report on the whole: annotate the output as a plain"
-                    " pandas.DataFrame or pyarrow.Table",
+                    f"The output of step {self.name} {why}, but the type check for"
+                    f" {output.dagster_type.display_name} would report on all of its data. Annotate the"
+                    " output as a plain pandas.DataFrame or pyarrow.Table.",
                     [TermForm("type_reports_values", {"type": output.dagster_type.display_name})],
                     self.answer,
                 )
@@ -461,7 +464,7 @@ class GovernedStep(Course):
                 continue
             if issubclass(kind := origin.kind(), NO_ROWS):
                 with refusing(
-                    WriteRefused, f"the work on {name_in(context, origin.key)} does not begin", self.answer
+                    WriteRefused, f"Cannot start materializing {name_in(context, origin.key)}", self.answer
                 ):
                     self.exports.require_sendable(under_permit.permitted, self.answer, no_table(kind))
                 unseen.add(origin.key)
@@ -513,17 +516,18 @@ class GovernedStep(Course):
 
     def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
         """Raise `WriteRefused` if an output in an engine has to be kept apart, and its table is production's."""
-        self.require_in_place(name_in(context, key), "its engine")
+        self.require_in_place(name_in(context, key), "its database")
         if self.answer.apart:
-            self.note_place(context, key, self.tables.place(context, key), "its engine")
+            self.note_place(context, key, self.tables.place(context, key), "its database")
 
     def note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
         """Note the digest of an output's location. Raises `WriteRefused` if a preview has production's last one."""
         asset = name_in(context, key)
         if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
             raise WriteRefused(
-                f"{asset} is materialized in {self.answer.apart}, and {writer} keeps it where"
-                " production's version is stored: configure another folder or database for this preview",
+                f"{asset} is being materialized in {self.answer.apart}, but {writer} stores it in the same"
+                " location as the production version. Configure a different directory or database for this"
+                " preview.",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )
@@ -571,8 +575,8 @@ class GovernedStep(Course):
         if self.not_verified and self.unbound.reads == "refuse":
             names = sorted(self.not_verified)
             raise ReadRefused(
-                f"step {self.name} reads {', '.join(names)} without verification: load it as an input, or allow it"
-                " with govern(defs, unbound_reads='declared')",
+                f"Step {self.name} reads {', '.join(names)} without verification. Load each of these assets"
+                " as an input, or allow unverified reads with govern(defs, unbound_reads='declared').",
                 [TermForm("input_not_bound", {"asset": name}) for name in names],
                 self.answer,
             )
@@ -612,4 +616,4 @@ class GovernedStep(Course):
             for partition in partitions:
                 self.read(KeptInput(name, partial(declared_content, place)), partition)
         except FileNotFoundError as exc:
-            raise missing(f"{name} is not in its declared place: {exc}", name) from exc
+            raise missing(f"{name} was not found at its declared location: {exc}", name) from exc

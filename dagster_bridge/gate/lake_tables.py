@@ -41,7 +41,7 @@ def lake_outputs(
     from comity.steps.lakes.writing import LakeOutput
 
     storing, outputs = storing_context(context, output_name, None), dict[str, LakeOutput]()
-    with refusing(WriteRefused, f"the step of {under_permit.permitted.asset} does not begin", course.answer):
+    with refusing(WriteRefused, f"Cannot start materializing {under_permit.permitted.asset}", course.answer):
         for partition in partitions_in(storing):
             of_partition = replace(
                 under_permit, permitted=course.permitted(under_permit.permitted.asset, partition)
@@ -71,7 +71,7 @@ class LakeInput:
             return None
         from comity.steps.lakes.writing import readable
 
-        with refusing(ReadRefused, f"{self._name} is not verified", self._course.answer), readable():
+        with refusing(ReadRefused, f"Cannot verify {self._name}", self._course.answer), readable():
             if (lake := lake_of(self._manager, self._context, partition)) is None:
                 return None
             self._hashed[partition] = lake
@@ -88,7 +88,9 @@ class LakeInput:
                 value = value.collect().lazy() if is_query(value) else value.read_all().to_reader()
         for partition, lake in self._hashed.items():
             if not lake.is_same(lake_of(self._manager, self._context, partition)):
-                text = f"{lake.name} has changed while {self._name} was loaded. Run the step again"
+                text = (
+                    f"Comity detected a change to {lake.name} while loading {self._name}. Run the step again."
+                )
                 raise ReadRefused(text, [TermForm("content_changed", message=text)], self._course.answer)
         return value
 

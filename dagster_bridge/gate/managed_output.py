@@ -109,9 +109,9 @@ class ManagedOutput(SavedOutput):
             why = (
                 exc
                 if isinstance(exc, UnhashableError)
-                else f"it cannot be read back: {type(exc).__name__}: {exc}"
+                else f"reading it back failed: {type(exc).__name__}: {exc}"
             )
-            text = "Comity: %s was stored, and its record has no content hash: %s"
+            text = "Comity: %s was stored, but its record has no content hash: %s"
             self.storing.log.warning(text, name_in(self._context, self._key), why)
             return UNBOUND
 
@@ -134,7 +134,7 @@ class ManagedOutput(SavedOutput):
         content = stored_content(self._manager, self.storing, self.value, under_permit, handed_over)
         if content is UNBOUND:
             raise UnhashableError(
-                f"{with_article(kind.__name__)} only leads to its data, or has no lasting form"
+                f"{with_article(kind.__name__)} is only a reference to data, or has no stable representation"
             )
         return content
 

@@ -54,7 +54,10 @@ class UnboundOptions:
             ("preview_writes", self.previews, PreviewWrites),
         ):
             if value not in get_args(kind):
-                raise ConfigError(f"{name} is {value!r}, not one of {', '.join(map(repr, get_args(kind)))}")
+                raise ConfigError(
+                    f"Invalid value {value!r} for {name}. Expected one of:"
+                    f" {', '.join(map(repr, get_args(kind)))}."
+                )
 
 
 @runtime_checkable
@@ -93,7 +96,7 @@ def writer_of(context: StepExecutionContext, output_name: str) -> str:
     """The writer of an output, in words."""
     manager = manager_of(context, output_name)
     if manager is None or isinstance(manager, BindsContent):
-        return "its function, which returns no value,"
+        return "its function (which returns no value)"
     return f"its IO manager ({type(manager).__name__})"
 
 
@@ -110,8 +113,9 @@ def require_sealed_between_ops(context: StepExecutionContext, answer: StepAnswer
         manager = manager_of(context, output.name)
         if manager is not None and not isinstance(manager, BindsContent | dg.InMemoryIOManager):
             text = (
-                f"step {context.step.key} has sealed data, and {writer_of(context, output.name)} would store its value"
-                f" {output.name} in clear: give that output GovernedFilesIOManager or dg.mem_io_manager"
+                f"Step {context.step.key} handles sealed data, but {writer_of(context, output.name)} would"
+                f" store output {output.name} unencrypted. Use GovernedFilesIOManager or dg.mem_io_manager"
+                " for that output."
             )
             raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], answer)
 
@@ -151,7 +155,8 @@ def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, Da
         place = place.value
     if not isinstance(place, (str, Path, Table)) and not callable(place):
         raise ConfigError(
-            f"{DATA} of {name} is {place!r:.80}, neither a comity.Table, nor a path, nor a function"
+            f"Invalid {DATA} metadata on {name}: expected a comity.Table, a path, or a function, got"
+            f" {place!r:.80}."
         )
     return place
 

@@ -19,7 +19,8 @@ from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING
 UNAVAILABLE: Final = "comity/unavailable"
 """On a partner's asset: why steps could not read it, or one of its partitions, when the definitions were loaded."""
 _NOT_LISTED: Final = (
-    "partner_assets() did not list it. Check the key, and that its writer has shared and materialized it"
+    "partner_assets() did not list it. Check that the asset key is correct, and that the partner has shared"
+    " and materialized the asset"
 )
 _LISTED_MARKER: Final = "comity/actuation"
 
@@ -69,7 +70,7 @@ def _drop_redundant_stand_ins(assets: Sequence[Any]) -> list[Any]:
     defined = set(_list_keys(others))
     needed = {asset.key: asset for asset in assets if _is_stand_in(asset) and asset.key not in defined}
     for key in needed:
-        log.warning("Comity added a stand-in for %s, because %s.", key.to_user_string(), _NOT_LISTED)
+        log.warning("Comity added a placeholder for %s, because %s.", key.to_user_string(), _NOT_LISTED)
     return [*others, *needed.values()]
 
 

@@ -39,9 +39,9 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
         if output.properties.asset_check_key is not None:
             continue
         key, manager = output.properties.asset_key, manager_of(context, output.name)
-        name = name_in(context, key) if key is not None else f"the result of step {context.step.key}"
+        name = name_in(context, key) if key is not None else f"the output of step {context.step.key}"
         if manager is None or by_itself:
-            yield name, "its function, which returns no value,"
+            yield name, "its function (which returns no value)"
         elif not isinstance(manager, BindsContent):
             if key is not None or not keeps_by_run(manager):
                 yield name, writer_of(context, output.name)
@@ -49,7 +49,7 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
             kind: Any = context.op_def.output_def_named(output.name).dagster_type.typing_type
             if (get_origin(kind) or kind) in _NO_TABLES:
                 beside = type(manager.beside(context.instance)).__name__
-                yield name, f"the IO manager of values that are not tables ({beside})"
+                yield name, f"the IO manager for non-tabular values ({beside})"
 
 
 def _stores_by_itself(function: object) -> bool:
@@ -109,8 +109,9 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
     writer = _writer_elsewhere(context, node)
     if writer:
         raise StepRefused(
-            f"step {context.step.key} runs on a developer's machine, and {writer} could replace production's data: give"
-            " previews stores of their own, and say so with govern(defs, preview_writes='allow')",
+            f"Step {context.step.key} is running on a development machine, but {writer} could overwrite"
+            " production data. Configure separate storage for previews, and confirm this with govern(defs,"
+            " preview_writes='allow').",
             [TermForm("preview_not_apart", {"realm": REALM})],
         )
 

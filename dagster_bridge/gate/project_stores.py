@@ -61,7 +61,7 @@ from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at
 from comity.steps.storage.port import MeasuredVersion, WrittenFile
-from comity.steps.tables.formats import UnwritableError, is_batch_frame
+from comity.steps.tables.formats import UnwritableError, as_sentence, is_batch_frame
 
 _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
 
@@ -87,8 +87,8 @@ class ProjectStores:
         restricted = output.given.restricted
         if restricted and restricted.columns_withheld:
             context.log.warning(
-                "Comity: the IO manager of %s got the table without %s: %s. If its store needs these columns, change"
-                " the table in the store.",
+                "Comity: The IO manager for %s received the table without the columns %s (%s). If the"
+                " destination table requires these columns, change its schema.",
                 output.held.permitted.asset,
                 ", ".join(restricted.columns_withheld),
                 output.held.rules(),
@@ -116,7 +116,7 @@ class ProjectStores:
         if step is None:
             return value
         if dict(step.outputs_of(context.step_context)):
-            with refusing(ReadRefused, f"{name} is not read", step.answer):
+            with refusing(ReadRefused, f"Cannot read {name}", step.answer):
                 step.note_loaded(name, value, context.name)
         return value
 
@@ -153,7 +153,7 @@ class ProjectStores:
 
         def content(partition: str) -> tuple[MeasuredVersion, object]:
             lake_content, loading = lake.content(partition), of_partition(context, partition)
-            with refusing(ReadRefused, f"{name} is not verified", step.answer):
+            with refusing(ReadRefused, f"Cannot verify {name}", step.answer):
                 has_digest = partial(step.recorded_as, name, partition)
                 measured, value = (
                     (lake_content, UNREAD) if lake_content else kept_by(manager, loading, has_digest)
@@ -254,13 +254,15 @@ class ProjectStores:
             self._opened[run_and_step] = keep_open(manager, context, output)
             managed.hand_over()
         except UnwritableError as exc:
-            text = f"{name} is not written: {exc}"
+            text = f"{name} was not written: {exc}"
             if exc.cause.code == NOT_ENFORCEABLE:
                 raise refused_late(under_permit, text, output.value, exc.cause) from exc
-            raise WriteRefused(f"{text}; the previous version stays", [exc.cause], step.answer) from exc
+            raise WriteRefused(
+                f"{as_sentence(text)} The previous version is unchanged.", [exc.cause], step.answer
+            ) from exc
         except EngineFailedError as exc:
             raise unusable(
-                WriteRefused, f"{name} is not written, and the previous version stays", exc
+                WriteRefused, f"{name} was not written, and the previous version is unchanged", exc
             ) from exc
         replace_at_once(manager)
         self._being_stored[run_and_step] = managed
@@ -325,10 +327,13 @@ class ProjectStores:
         try:
             kept_output.check()
         except UnwritableError as exc:
-            text = f"{name} was stored and is not recorded: {exc}"
+            text = f"{name} was stored but not recorded: {exc}"
             if manager is None or under_permit.place is not None:
                 raise refused_late(under_permit, text, cause=exc.cause) from exc
-            text += f". The data stay in the store of {type(manager).__name__}"
+            text = (
+                as_sentence(text)
+                + f" {type(manager).__name__} has already written the data, and Comity did not remove it."
+            )
             raise WriteRefused(text, [exc.cause], step.answer) from exc
         if managed is not None:
             step.tables.beside_value(step_context, key, under_permit)
@@ -405,7 +410,7 @@ def _require_placed_beside(under_permit: OutputUnderPermit, value: object) -> No
         require_placed(under_permit, ValueSummary(), must_see=False)
     except UnwritableError as exc:
         raise refused_late(
-            under_permit, f"{under_permit.permitted.asset} is not written: {exc}", cause=exc.cause
+            under_permit, f"{under_permit.permitted.asset} was not written: {exc}", cause=exc.cause
         ) from exc
 
 

@@ -17,7 +17,7 @@ from comity.node.client import TermForm
 from comity.steps.course.errors import ReadRefused, missing, refusing
 from comity.steps.project_stores.kept_content import DATA
 from comity.steps.storage.port import FileMissingError, words_of
-from comity.steps.tables.formats import UnwritableError, is_spark
+from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark
 
 COLUMNS: Final = "columns"
 """Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
@@ -61,7 +61,10 @@ def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputConte
     from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 
     if step is None:
-        text = f"{name} comes from the node of its writer, which gives it only to a step that a policy covers"
+        text = (
+            f"{name} is fetched from the partner's node, which sends it only to steps that are covered by a"
+            " policy."
+        )
         raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)])
     partitions = list(partitions_in(context))
     files = Files(".", partner_bytes_max=getattr(manager, "partner_bytes_max", PARTNER_BYTES_MAX))
@@ -73,13 +76,15 @@ def _load_shared(step: GovernedStep | None, manager: Any, context: dg.InputConte
                 yield partition, files.parsed(step.read(shared, partition), partners=True)
             except FileMissingError as exc:
                 if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
-                    hint = f". To skip missing partitions, set {MISSING_ALLOWED} in the input's metadata"
-                    raise missing(f"{name} is not read: {exc}{hint if partition else ''}", name) from exc
+                    hint = f" To skip missing partitions, set {MISSING_ALLOWED} in the input's metadata."
+                    raise missing(
+                        f"Cannot read {name}: {as_sentence(exc)}{hint if partition else ''}", name
+                    ) from exc
                 context.log.warning(
-                    "Comity: %s is not there yet, and is left out.", words_of(name, partition)
+                    "Comity: Skipping %s, which is not available yet.", words_of(name, partition)
                 )
 
-    with refusing(ReadRefused, f"{name} is not read", step.answer):
+    with refusing(ReadRefused, f"Cannot read {name}", step.answer):
         return input_value(context, partitions, tables(), step) if partitions else None
 
 

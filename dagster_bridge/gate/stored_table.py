@@ -129,7 +129,7 @@ def _read_back(
             content = UNBOUND
     except Exception as exc:
         if under_permit.is_strict and handed_over.had_data and not isinstance(exc, NotImplementedError):
-            raise _unseen_error(manager, f"fails to load it ({type(exc).__name__})") from exc
+            raise _unseen_error(manager, f"failed to load the asset ({type(exc).__name__})") from exc
         raise
     if is_batch_frame(value) and handed_over.is_counted:
         from comity.steps.project_stores.spark_frames import release
@@ -161,7 +161,10 @@ def _read_back(
 
 
 def _warn_unseen(manager: object, context: dg.OutputContext) -> None:
-    text = "Comity: %s cannot load %s, so nobody has seen whether the store keeps older rows."
+    text = (
+        "Comity: %s cannot load %s, so Comity could not check whether rows from earlier runs are still"
+        " stored."
+    )
     context.log.warning(text, type(manager).__name__, context.asset_key.to_user_string())
 
 
@@ -217,16 +220,16 @@ def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[
     except NotImplementedError:
         return seen_at(path), ""
     except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-        return seen_at(path), f"fails to load it ({type(exc).__name__})"
+        return seen_at(path), f"failed to load the asset ({type(exc).__name__})"
 
 
 def _why_no_table(loaded: object) -> str:
-    return "" if loaded is None else f"loads {with_article(type(loaded).__name__)}, which is not a table"
+    return "" if loaded is None else f"loaded {with_article(type(loaded).__name__)} instead of a table"
 
 
 def _unseen_error(manager: object, why: str) -> UnwritableError:
     return unwritable(
         NOT_ENFORCEABLE,
-        f"{type(manager).__name__} {why}, so Comity cannot see whether the store keeps older rows with more than the"
-        " permit allows. Let the IO manager load a table",
+        f"{type(manager).__name__} {why}, so Comity cannot check whether rows from earlier runs violate the"
+        " permit. Make sure that the IO manager can load the asset as a table.",
     )

@@ -38,8 +38,8 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
     """Raise `WriteRefused` if an output whose rows Comity does not see names a column of subjects."""
     if subject_column(metadata_in(context, key)):
         text = (
-            f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"
-            " in an asset whose function returns the table"
+            f"{name_in(context, key)} declares a subject column, but Comity cannot inspect its rows. Declare"
+            " the column on an asset whose function returns the table."
         )
         raise WriteRefused(text, [TermForm("subjects_not_indexed", message=text)], answer)
 
@@ -48,7 +48,7 @@ def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
     """Warn if an output that is made without a permit names a column of subjects."""
     key = context.step.step_output_named(output_name).properties.asset_key
     if key is not None and SUBJECT in metadata_in(context, key):
-        text = "Comity: %s gets no index of subjects, because no policy is enforced for it."
+        text = "Comity: No subject index was created for %s, because no policy is enforced for it."
         context.log.warning(text, key.to_user_string())
 
 
@@ -79,11 +79,16 @@ def subjects_of(
         return frame_subjects(value, column, parts)
     if not gives_table(value):
         raise unwritable(
-            NOT_INDEXED, f"{SUBJECT} names a column, and {with_article(type(value).__name__)} is not a table"
+            NOT_INDEXED,
+            f"The asset declares a `{SUBJECT}` column, but its function returned"
+            f" {with_article(type(value).__name__)} instead of a table.",
         )
     if is_spark(type(value)) or (keeps_class and is_relation(value)):
-        text = f"{SUBJECT} names a column, and Comity reads neither pandas on Spark nor a restricted DuckDB relation"
-        raise unwritable(NOT_INDEXED, f"{text}: return a table of pandas, polars or Arrow")
+        text = (
+            f"Comity cannot read the `{SUBJECT}` column from a pandas-on-Spark DataFrame or a restricted"
+            " DuckDB relation."
+        )
+        raise unwritable(NOT_INDEXED, f"{text} Return a pandas, Polars, or Arrow table instead.")
     stays_reader = keeps_class and is_reader(value)
     if is_query(value) or is_reader(value) or is_relation(value):
         value = in_kind(arrow_table(value), kind_of(value))
@@ -99,7 +104,10 @@ def _partition_filters(context: StepExecutionContext, key: dg.AssetKey) -> dict[
         partition: declared_of(context, key, partition).belongs for partition in partitions_of(context, key)
     }
     if not all(belongs.values()):
-        message = "each partition has its own index of subjects: name its column in `partition_expr`"
+        message = (
+            "Each partition has its own subject index, so Comity must be able to split the table by"
+            " partition. Specify the partition column in `partition_expr`."
+        )
         raise unwritable("partitions_not_mapped", message)
     return belongs
 

@@ -67,7 +67,7 @@ def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool
     assets = _with_stand_ins(definitions)
     if assets is None:
         return definitions
-    lacking = "" if apart else f"write rules (comity policy template {project.rules} --dagster .), and "
+    lacking = "" if apart else f"create a policy (`comity policy template {project.rules} --dagster .`) and "
     samples = Samples(project.samples, lacking)
     return rebuild_definitions(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
 
@@ -156,16 +156,21 @@ class Samples(dg.IOManager):
         form: Format | None = next((kind for kind, file in files.items() if file.is_file()), None)
         if form is None or self._lacking:
             raise InputMissing(
-                f"{name} is a partner's asset, and only your organization's node can admit it. To develop without"
-                f" that node, {self._lacking}put made-up rows into {files['csv']} or .parquet",
+                f"{name} is a partner's asset, which can be read only through your organization's node. To"
+                f" develop without that node, {self._lacking}put sample rows in {files['csv']} (or a"
+                " .parquet file with the same name).",
                 [TermForm("file_missing", {"asset": name})],
             )
         try:
             table = parse_table(files[form].read_bytes(), form, as_arrow=form == "parquet")
         except (OSError, UnwritableError) as exc:
             cause = TermForm("file_unusable", message=str(exc))
-            raise InputMissing(f"{files[form]} is not read: {exc}", [cause]) from exc
-        context.log.info("Comity: %s is a partner's asset. The step reads the sample %s", name, files[form])
+            raise InputMissing(f"Cannot read {files[form]}: {exc}", [cause]) from exc
+        context.log.info(
+            "Comity: %s is a partner's asset, so the step reads sample data from %s instead.",
+            name,
+            files[form],
+        )
         wanted = WantedTableType.of(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")
         )

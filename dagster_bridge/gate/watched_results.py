@@ -76,8 +76,8 @@ class WatchedResults:
         metadata: Mapping[str, object] = untyped.metadata or {}
         if claimed := sorted(key for key in metadata if key.startswith(RESERVED)):
             text = (
-                f"step {self.context.step.key} sets the metadata {claimed[0]} by itself: keys that begin with"
-                f" {RESERVED} are reserved for Comity. Use another name"
+                f"Step {self.context.step.key} sets the metadata key {claimed[0]}, but keys that start with"
+                f" {RESERVED} are reserved for Comity. Use a different key."
             )
             raise self._refusal(text, TermForm("metadata_reserved", {"key": claimed[0]}))
 
@@ -89,16 +89,23 @@ class WatchedResults:
         step, name = self.step, name_in(self.context, key)
         if step is not None and step.has_permit:
             is_output = key in dict(step.outputs_of(self.context)).values()
-            advice = "return its value, or a MaterializeResult" if is_output else "it is not its output"
-            text = f"step {step.name} reports a materialization of {name} by itself; {advice}"
+            advice = (
+                "Return the asset's value or a MaterializeResult instead."
+                if is_output
+                else "That asset is not one of the step's outputs."
+            )
+            text = (
+                f"Step {step.name} reports a materialization of {name} directly, which is not allowed."
+                f" {advice}"
+            )
         else:
             # An unreadable list rules nothing out.
             with contextlib.suppress(ConfigError):
                 if not self.names(frozenset({name})):
                     return
             text = (
-                f"step {self.context.step.key} reports a materialization of {name}, which is governed and not its"
-                " output: only an asset's own step materializes it, under a permit"
+                f"Step {self.context.step.key} reports a materialization of {name}, which is not one of its"
+                " outputs. A governed asset can be materialized only by its own step, under a permit."
             )
         raise self._refusal(text, TermForm("materialization_not_an_output", {"asset": name}))
 

@@ -34,10 +34,10 @@ class GovernedDuckDBIOManager(GovernedIOManager):
     that no policy covers is kept in the same way, but has no records. `partition_expr` works as with files.
     """
 
-    database: str = Field(description="The database file, on this machine or mounted there.")
+    database: str = Field(description="Path to the database file, on a local or mounted file system.")
     busy_max_s: float = Field(
         default=BUSY_MAX_S,
-        description="The seconds to wait for the database while another process has it open.",
+        description="Maximum number of seconds to wait while another process has the database open.",
         gt=0,
         le=BUSY_MOST_S,
     )

@@ -43,31 +43,46 @@ class GovernedFilesIOManager(GovernedIOManager):
     """
 
     base: str = Field(
-        description="Your own folder for the files, on this machine or mounted there. It cannot be a bucket."
+        description=(
+            "Directory for your organization's files, on a local or mounted file system. Buckets are not"
+            " supported."
+        )
     )
     exchange: Any = Field(
         default="",
-        description="The location that is shared with partners: a folder, an address such as `s3://bucket/study`,"
-        " or a dict with the location of each member.",
+        description=(
+            "Location shared with partners: a directory, a URL such as `s3://bucket/study`, or a dict that"
+            " maps each member to a location."
+        ),
     )
     read_from: Any = Field(
-        default="", description="The location from which partners' copies are read, if it is not `exchange`."
+        default="", description="Location to read partners' copies from. Defaults to `exchange`."
     )
     exchange_options: Any = Field(
         default=None,
         repr=False,
-        description="Options of fsspec for addresses. Options under an address apply to that address alone:"
-        ' `{"s3://of-south/study": {"profile": "south"}}`.',
+        description=(
+            "fsspec options for remote locations. Options nested under a URL apply only to that URL, for"
+            ' example `{"s3://of-south/study": {"profile": "south"}}`.'
+        ),
     )
     publish: list[str] = Field(
         default=[],
-        description="The assets that are copied to the exchange, by path. `*` is one part, and a last `**` the rest."
-        " A wildcard also copies assets that you add later, so the run and `comity node doctor` warn of it.",
+        description=(
+            "Paths of the assets to copy to the exchange. `*` matches one path segment, and a trailing `**`"
+            " matches all remaining segments. A wildcard also matches assets that you add later, so runs"
+            " and `comity node doctor` warn about it."
+        ),
     )
-    format: str = Field(default="parquet", description="The format of your own tables: `parquet` or `csv`.")
+    format: str = Field(
+        default="parquet", description="File format for your organization's tables: `parquet` or `csv`."
+    )
     partner_bytes_max: int = Field(
         default=PARTNER_BYTES_MAX,
-        description="The bytes that one partition of a partner's table may take in memory, or as a fetched file.",
+        description=(
+            "Maximum size, in bytes, of one partition of a partner's table, either in memory or as a"
+            " fetched file."
+        ),
         gt=0,
     )
 

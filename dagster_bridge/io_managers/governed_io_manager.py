@@ -128,19 +128,21 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     home: str = Field(
         default="",
-        description=f"The node directory for reads outside of runs, if it is not `{HOME_VARIABLE}`.",
+        description=f"Node directory to use for reads outside of a run. Defaults to `{HOME_VARIABLE}`.",
     )
     versions: int = Field(
         default=VERSIONS_KEPT,
-        description="The number of earlier versions that are kept of each governed asset, for rollbacks.",
+        description="Number of previous versions of each governed asset to retain for rollbacks.",
         ge=0,
         le=VERSIONS_MAX,
     )
     group_readable: bool = Field(
         default=False,
-        description="Whether the folder's group can read the tables (modes 0640 and 0750, instead of 0600 and 0700)."
-        " Set the group with `chgrp` and `chmod g+s`. Existing files and folders keep their mode. Previews and the"
-        " values between ops stay private.",
+        description=(
+            "Whether the directory's group can read the tables (modes 0640 and 0750 instead of 0600 and"
+            " 0700). Set the group with `chgrp` and `chmod g+s`. Existing files and directories keep their"
+            " mode. Previews and intermediate op outputs remain private."
+        ),
     )
 
     _written_kind: ClassVar[type]
@@ -222,13 +224,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             self.before_work(course, key, outputs)
 
     def _check_step(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
-        with refusing(WriteRefused, f"{'/'.join(key.path)} is not materialized", None):
+        with refusing(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             course.require_place(self._store(), slots)
 
     @as_failures()
     def _check_way(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
-        with refusing(WriteRefused, f"{'/'.join(key.path)} is not materialized", None):
+        with refusing(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
             slots = [Slot(tuple(key.path), output.partition) for output in outputs]
             self._store().require_place(way, slots, outputs)
 
@@ -252,7 +254,10 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         if not self.are_tables(obj, partitions):
             if judged is not None and judged.seals(name):
                 returned = with_article(type(obj).__name__)
-                text = f"policy seals {name}, and only tables are sealed: its function returns {returned}"
+                text = (
+                    f"The policy requires {name} to be sealed, but only tables can be sealed, and the"
+                    f" asset's function returned {returned}."
+                )
                 raise WriteRefused(text, [TermForm("store_not_sealing", message=text)], judged.answer)
             # The gate holds the value to its permit, and records it.
             pickled.write(context, obj)
@@ -277,13 +282,13 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 pickled.forget(context)
         except UnwritableError as exc:
             answer = judged.answer if judged is not None else None
-            raise WriteRefused(f"{name} is not written: {exc}", [exc.cause], answer) from exc
+            raise WriteRefused(f"{name} was not written: {exc}", [exc.cause], answer) from exc
         except CopyFailedError as exc:
             raise unusable(
-                WriteRefused, f"{name} is materialized, but partners do not get it yet", exc
+                WriteRefused, f"{name} was materialized, but has not been copied to partners yet", exc
             ) from exc
         except (FileError, ConfigError) as exc:
-            raise unusable(WriteRefused, f"{name} is not written", exc) from exc
+            raise unusable(WriteRefused, f"{name} was not written", exc) from exc
         say_left_out(context.log, name, written)
         metadata = written_metadata(judged, written) | copies_metadata(judged, context, name, written)
         if len(written) > 1:
@@ -305,11 +310,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 return opened_value(_step_of_op(context.step_context), value)
             return value
         shown = context.asset_key.to_user_string()
-        with refusing(ReadRefused, f"{shown} is not read", None):
+        with refusing(ReadRefused, f"Cannot read {shown}", None):
             try:
                 return self._load(context)
             except FileMissingError as exc:
-                raise missing(f"{shown} is not read: {exc}", shown) from exc
+                raise missing(f"Cannot read {shown}: {exc}", shown) from exc
 
     def kept(self, context: dg.InputContext) -> MeasuredVersion:
         """The version of one partition that is in its place, whether or not a record vouches for it.
@@ -387,7 +392,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 if not partition or not options.get(MISSING_ALLOWED):
                     raise
                 context.log.warning(
-                    "Comity: %s is not there yet, and is left out.", words_of(asset.name, partition)
+                    "Comity: Skipping %s, which is not available yet.", words_of(asset.name, partition)
                 )
             else:
                 yield partition, version
@@ -413,8 +418,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         governed = read_governed_assets(self._home())
         if governed is None or governed.name([name]):
             raise WriteRefused(
-                f"{name} may be governed and these definitions are not: pass them through govern(defs)."
-                " Without that, a run gets no permit, and no key of a sealed asset",
+                f"{name} may be covered by a policy, but these definitions were not passed to govern(defs)."
+                " Without that call, a run cannot get a permit or the keys for sealed assets.",
                 [TermForm("definitions_not_governed")],
             )
         return None
@@ -485,9 +490,9 @@ def _values_by_partition(
         if all(belongs.values()):
             return split(obj, belongs)
     raise WriteRefused(
-        f"{name} is materialized for {len(partitions)} partitions at once: return a dict of its tables by partition,"
-        " or one table, and name the column that tells the partition of a row in the asset's metadata"
-        f" {PARTITION_EXPR!r}",
+        f"{name} is being materialized for {len(partitions)} partitions at once, but Comity cannot split the"
+        " returned value by partition. Either return a dict that maps each partition key to a table, or"
+        f" return one table and specify its partition column in the asset's {PARTITION_EXPR!r} metadata.",
         [TermForm("partitions_not_mapped", {"asset": name})],
     )
 

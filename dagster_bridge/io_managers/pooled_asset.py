@@ -34,6 +34,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.course.asking import require_wait
 from comity.steps.course.errors import StepDeferred, StepRefused
 from comity.steps.storage.port import Slot
+from comity.steps.tables.formats import as_sentence
 
 if TYPE_CHECKING:
     from comity.steps.pooling.asking import Outcome, PoolRequest
@@ -85,9 +86,12 @@ def pooled_asset(  # every option has a default; nobody gives them by position
         ConfigError: an option is wrong.
     """
     if isinstance(sites, str):
-        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+        raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")
     if unknown := options.keys() - _OPTIONS:
-        raise ConfigError(f"pooled_asset() takes no {min(unknown)}. It passes on only {', '.join(_OPTIONS)}")
+        raise ConfigError(
+            f"pooled_asset() does not accept `{min(unknown)}`. The supported asset options are:"
+            f" {', '.join(_OPTIONS)}."
+        )
     require_wait(wait_max_s or 0.0)
     members = sorted(set(sites))
 
@@ -99,7 +103,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
                 _materialize(PoolRequest(sql, members, partial, by_site), coalition, wait_max_s)
             except ConfigError as exc:
                 cause = TermForm("config_wrong", message=str(exc))
-                raise StepRefused(f"{name} is not pooled: {exc}", [cause]) from exc
+                raise StepRefused(f"Cannot run the pooled query for {name}: {exc}", [cause]) from exc
         # Without a value, Dagster does not call the IO manager.
         return dg.MaterializeResult[Any]()
 
@@ -120,7 +124,8 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
     context = current_step()
     if context is None or in_test():
         raise ConfigError(
-            "a test asks no site. Define an asset of the same name with made-up figures in its place"
+            "Pooled queries cannot run in tests. Replace the asset with one that has the same name and"
+            " returns sample data."
         )
     gate, output = _production_gate(context), context.step.step_outputs[0]
     key, manager = output.properties.asset_key, manager_of(context, output.name)
@@ -129,12 +134,13 @@ def _materialize(wish: PoolRequest, coalition: str, wait_max_s: float | None) ->
     )
     if key is None or not is_alone or any(partitions_of(context, key)):
         raise ConfigError(
-            "its op is part of something else, or has partitions. Use the asset as pooled_asset() returns it"
+            "The asset's op is partitioned or is part of another definition. Use the asset exactly as"
+            " pooled_asset() returns it."
         )
     if not isinstance(manager, GovernedIOManager):
         raise ConfigError(
-            f"its IO manager is {type(manager).__name__}, and only Comity's stores keep pooled tables. Give it the"
-            " io_manager_key of a GovernedFilesIOManager or a GovernedDuckDBIOManager"
+            f"The asset uses {type(manager).__name__}, but only Comity's IO managers can store pooled"
+            " results. Set `io_manager_key` to a GovernedFilesIOManager or a GovernedDuckDBIOManager."
         )
     options, attempt = gate.options, context.previous_attempt_count
     wish = replace(
@@ -164,19 +170,22 @@ def _production_gate(context: StepExecutionContext) -> Gate:
     """The gate of a step. Raises: ConfigError: it has none, or the step does not run as production's automation."""
     gate = gate_of(context.op_def)
     if not isinstance(gate, Gate):
-        raise ConfigError("these definitions are not governed: pass them through govern(defs)")
+        raise ConfigError("These definitions are not governed. Pass them to govern(defs).")
     options = gate.resolve_options(context)
     if isinstance(options.home, LocalNode) or TRIAL in context.job_def.resource_defs:
         raise ConfigError(
-            "a developer's node has no sites to ask. Set COMITY_HOME to your organization's node"
+            "A local development node has no sites to query. Set COMITY_HOME to your organization's node"
+            " directory."
         )
     if options.preview:
         raise ConfigError(
-            "a preview asks no site. Leave the asset out of the run: later assets read production's version"
+            "Pooled queries cannot run in a preview. Exclude the asset from the run, and downstream assets"
+            " will read its production version."
         )
     if options.requester is not None or ticket_in(context.dagster_run.tags):
         raise ConfigError(
-            "a question needs a credential for automation. Materialize the asset in a run without a launch ticket"
+            "Pooled queries require an automation credential. Materialize the asset in a run that has no"
+            " launch ticket."
         )
     return gate
 
@@ -192,8 +201,8 @@ def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolRequest, coalit
     except StepDeferred as exc:
         if "answer_missing" not in exc.codes:
             raise
-        remedy = "Materialize the asset again later. To do without these sites, give it partial=True"
-        failure = failure_of(StepDeferred(f"{exc}. {remedy}", exc.causes))
+        remedy = "Materialize the asset again later, or set partial=True to continue without these sites."
+        failure = failure_of(StepDeferred(f"{as_sentence(exc)} {remedy}", exc.causes))
         failure.metadata = {**failure.metadata, SITES: dg.MetadataValue.json(exc.details)}
         failure.allow_retries = True
         raise failure from exc

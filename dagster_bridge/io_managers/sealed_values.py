@@ -35,12 +35,13 @@ def sealed_value(step: Course, value: object) -> object:
 
 def opened_value(step: Course | None, value: SealedValue) -> object:
     """The value that an earlier op has stored. Raises: StepError: another step has sealed it, or it was changed."""
-    with refusing(ReadRefused, "the value of an earlier op is not read", None):
-        file = sealed_in(Path("the value"), value.data)
+    with refusing(ReadRefused, "Cannot read the output of an upstream op", None):
+        file = sealed_in(Path("the op output"), value.data)
         heading, key = step.own_key() if step is not None and step.has_permit else (None, b"")
         if file is None or file.heading != heading:
             text = (
-                "the value of an earlier op is sealed under another permit: materialize the whole asset again"
+                "The output of an upstream op was sealed under a different permit. Materialize the whole"
+                " asset again."
             )
             raise ReadRefused(text, [TermForm("input_sealed", message=text)])
         # Only a process under this permit can have written these bytes.

@@ -130,7 +130,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if run.tags[HOLD_TAG] == HELD:
             standing = _standings(launcher, [run]).get(run_id) if launcher is not None else None
             decision = _decision(run, standing)
-            message = f"Cancelled while held. {words_of(decision)}"
+            message = f"The run was canceled while it was on hold. {words_of(decision)}"
             tell(self._instance, run, message, table_of(decision), type(self))
         cancelled = super().cancel_run(run_id)
         if cancelled:
@@ -171,7 +171,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         if now - since > launcher.hold_max_s:
             decision = _decision(run, standing)
             message = (
-                f"Held for {launcher.hold_max_s} s, which is as long as a run is held. {words_of(decision)}"
+                f"The run exceeded the maximum hold time of {launcher.hold_max_s} s. {words_of(decision)}"
             )
             self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
             tell(self._instance, run, message, table_of(decision), type(self))
@@ -188,7 +188,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._end_withdrawn(launcher, run, standing)
         elif _is_to_be_launched(run, standing, since, now):
             first = self._run_that_goes_first(run)
-            message = f"run {first} goes first: it materializes the same assets under the same decision"
+            message = f"Waiting for run {first}, which materializes the same assets under the same decision."
             self._tag(run, equal_run_tags(first, message) if first else released_tags())
         elif standing.standing != "unknown":
             self._tag(run, hold_tags(_decision(run, standing), since))
@@ -213,7 +213,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     ) -> None:
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
         decision = _decision(run, standing)
-        message = "Comity: an intent that this run waits for was withdrawn at the node"
+        message = "Comity: An intent that this run was waiting on has been withdrawn at the node."
         self._instance.add_run_tags(run.run_id, end_hold_tags(run.tags))
         tell(self._instance, run, message, table_of(decision), type(self))
         self._instance.report_run_canceled(run, message)
@@ -237,11 +237,11 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             return
         if run.tags.get(LAUNCH_TAG) != HANDED:
             if self._is_unchanged(run):
-                message = "Comity: the launch of this run was interrupted; it begins again"
+                message = "Comity: The launch of this run was interrupted and will be retried."
                 tell(self._instance, run, message, {}, type(self))
                 enqueue_again(self._instance, run)
         elif _is_lost(launcher, run, age) and self._is_unchanged(run):
-            message = "Comity: the run was launched, and no process of it has begun"
+            message = "Comity: The run was launched, but its process never started."
             # Dagster may start it again, as configured.
             self._instance.report_run_failed(run, message)
 
@@ -257,7 +257,7 @@ def _logging_errors(run: dg.DagsterRun) -> Generator[None]:
     try:
         yield
     except Exception:
-        log.exception("run %s could not be checked; it will be checked again", run.run_id)
+        log.exception("Could not check run %s. The check will be retried.", run.run_id)
 
 
 def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:

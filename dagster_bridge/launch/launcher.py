@@ -99,8 +99,8 @@ HANDED: Final = "handed"
 inner launcher."""
 
 ONLY_TOGETHER: Final = (
-    "Its function materializes all of its assets or none. With can_subset=True, or a function for each, the permitted"
-    " assets are materialized"
+    "The step's function can only materialize all of its assets at once. To materialize just the permitted"
+    " assets, set can_subset=True or use a separate function for each asset."
 )
 """Advice if a part of a run is permitted, but cannot be made without the rest."""
 
@@ -165,22 +165,28 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     @classmethod
     def config_type(cls) -> Any:
         inner = {
-            "module": dg.Field(str, description="The module of the launcher that starts permitted runs."),
-            "class": dg.Field(str, description="Its class."),
-            "config": dg.Field(dg.Permissive(), is_required=False, description="Its configuration."),  # type: ignore[no-untyped-call]
+            "module": dg.Field(str, description="Module of the run launcher that starts permitted runs."),
+            "class": dg.Field(str, description="Class name of that launcher."),
+            "config": dg.Field(dg.Permissive(), is_required=False, description="That launcher's config."),  # type: ignore[no-untyped-call]
         }
         return {
             "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_INNER)),  # type: ignore[no-untyped-call]
             "home": dg.Field(
-                dg.StringSource, is_required=False, description=f"The node directory, if not {HOME_VARIABLE}."
+                dg.StringSource,
+                is_required=False,
+                description=f"Node directory. Defaults to {HOME_VARIABLE}.",
             ),
             "hold_max_s": dg.Field(
-                dg.IntSource, is_required=False, description="Seconds that a run may be held. A week."
+                dg.IntSource,
+                is_required=False,
+                description="Maximum number of seconds that a run can stay on hold. Defaults to one week.",
             ),
             "start_max_s": dg.Field(
                 dg.IntSource,
                 is_required=False,
-                description="Seconds in which a launched run begins. Ten minutes.",
+                description=(
+                    "Maximum number of seconds that a launched run can take to start. Defaults to 10 minutes."
+                ),
             ),
         }
 
@@ -223,7 +229,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         """The node directory. Raises: ConfigError: none is named; a worker has none."""
         if not isinstance(place := node_place(self._home), Path):
             raise ConfigError(
-                f"no node directory is named: set {HOME_VARIABLE}, or `home` of the run launcher"
+                f"No node directory is configured. Set {HOME_VARIABLE} or the run launcher's `home` option."
             )
         return place
 
@@ -280,7 +286,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         """
         place = node_place(self._home)
         if place is None:
-            raise ConfigError(f"{NO_NODE}, or set `home` of the run launcher in dagster.yaml")
+            raise ConfigError(f"{NO_NODE} You can also set the run launcher's `home` option in dagster.yaml.")
         return place
 
     def launch_run(self, context: LaunchRunContext) -> None:
@@ -342,9 +348,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         if governed is not None and not governed.concerns(facts.made, facts.origins):
             return PROCEED
         if gate is None and governed is None:
-            return held("governed_list_missing", "the node has not said yet what is governed")
+            return held("governed_list_missing", "the node has not yet reported which assets are governed")
         if gate is None:
-            message = "these definitions have governed assets, and were not passed through govern()"
+            message = "these definitions contain governed assets, but were not passed to govern()"
             return refused("definitions_not_governed", message)
         if gate.asks_at_step or not facts.now:
             return PROCEED
@@ -358,7 +364,10 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         try:
             answer = self.client().launch(form)
             if (len(answer.steps), len(answer.later)) != (len(form.steps), len(form.later)):
-                raise AnswerInvalidError("the node has not answered for each step: it is of another version")
+                raise AnswerInvalidError(
+                    "The node did not return a decision for every step. It is probably running a different"
+                    " version of Comity."
+                )
             return decide(facts, answer)
         except (NotPermittedError, FormInvalidError) as exc:
             return refused(exc.code, str(exc))
@@ -395,7 +404,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def _hold(self, run: dg.DagsterRun, decision: Decision) -> None:
         if not self._can_hold_runs():
-            self._end(run, decision, f"{words_of(decision)}. Launch it again when that has arrived")
+            self._end(
+                run, decision, f"{words_of(decision)} Launch the run again once these requirements are met."
+            )
             return
         if decision.held_already:
             other = self._instance.get_run_by_id(decision.held_already)
@@ -412,11 +423,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     def _cancel_as_duplicate(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
-        message = (
-            f"Comity: run {other.run_id} is already held for the same assets and will materialize them, so this run is"
-            " not held"
+        reason = (
+            f"Run {other.run_id} is already on hold for the same assets and will materialize them, so this"
+            " run was canceled."
         )
-        cause = TermForm("equal_run", {"run": other.run_id}, message=message.removeprefix("Comity: "))
+        message = f"Comity: {reason}"
+        cause = TermForm("equal_run", {"run": other.run_id}, message=reason)
         self._instance.add_run_tags(
             run.run_id, end_hold_tags(run.tags) | equal_run_tags(other.run_id, message)
         )
@@ -450,7 +462,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         waiting = parts_of(facts, decision.waiting)
         created = create_parts(self._instance, run, workspace, (*parts, *waiting))
         if not created:
-            advice = "" if (*parts, *waiting) else f". {ONLY_TOGETHER}"
+            advice = "" if (*parts, *waiting) else f" {ONLY_TOGETHER}"
             self._end(run, decision, f"{words_of(decision)}{advice}")
             return
         links = {
@@ -468,7 +480,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             if known is not None and known.status == dg.DagsterRunStatus.NOT_STARTED:
                 self._instance.submit_run(run_id, workspace)
         self._instance.report_run_canceled(
-            run, f"{words_of(decision)}. {_name_new_runs(created[: len(parts)], created[len(parts) :])}"
+            run, f"{words_of(decision)} {_name_new_runs(created[: len(parts)], created[len(parts) :])}"
         )
 
     def _tell(self, run: dg.DagsterRun, decision: Decision, more: Mapping[str, Any] | None = None) -> None:
@@ -476,10 +488,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
 
 def _name_new_runs(permitted: list[str], waiting: list[str]) -> str:
-    clauses = [f"run {runs_named(permitted)} materializes the permitted assets"] if permitted else []
-    clauses += [f"run {runs_named(waiting)} has the assets that still wait"] if waiting else []
-    text = "; ".join(clauses)
-    return text[:1].upper() + text[1:]
+    groups = (("The permitted assets", permitted), ("The assets that are still waiting", waiting))
+    return " ".join(
+        f"{assets} were moved to {'run' if len(runs) == 1 else 'runs'} {runs_named(runs)}."
+        for assets, runs in groups
+        if runs
+    )
 
 
 def _form_of(

@@ -93,7 +93,8 @@ def hold_tags(decision: Decision, since: int) -> dict[str, str]:
 def _declined(decision: Decision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     sentences = [
-        f"{cause.in_words()} (change the request, or withdraw it: comity intent withdraw {step.intent})"
+        f"{cause.in_words().removesuffix('.')} (change the request, or withdraw it with `comity intent"
+        f" withdraw {step.intent}`)"
         for step in decision.steps
         if isinstance(step.answer, StepAnswer) and _waits(step)
         for cause in step.answer.declined
@@ -133,17 +134,18 @@ def decided_tags(decision: Decision) -> dict[str, str]:
 
 def words_of(decision: Decision) -> str:
     """The decision about a run, in one sentence."""
-    causes = "; ".join(term.in_words() for term in decision.terms()[:8])
-    needs = "; ".join(term.in_words() for term in decision.needs()[:8])
+    causes = "; ".join(term.in_words().removesuffix(".") for term in decision.terms()[:8])
+    needs = "; ".join(term.in_words().removesuffix(".") for term in decision.needs()[:8])
     match decision.word:
         case "proceed":
-            return "Comity: permitted"
+            return "Comity: The run is permitted."
         case "narrow":
-            return f"Comity: permitted in part: {causes}"
+            return f"Comity: Only part of the run is permitted: {causes}."
         case "hold":
-            return "; ".join([f"Comity: held; it needs: {needs or causes}", *_declined(decision)[:8]])
+            reasons = "; ".join([needs or causes, *_declined(decision)[:8]])
+            return f"Comity: The run is on hold. Waiting for: {reasons}."
         case "refuse":
-            return f"Comity: refused: {causes}"
+            return f"Comity: The run was refused: {causes}."
 
 
 def table_of(decision: Decision) -> Metadata:

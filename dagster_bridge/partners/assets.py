@@ -142,11 +142,15 @@ def _list_if_reachable(shared: SharedLocations, place: NodePlace | None) -> _Pub
     try:
         published = _published(shared, place)
     except FileError as exc:
-        log.warning("%s; listing the assets that the node knows instead", exc)
+        log.warning("Cannot list the exchange, so the assets known to the node are listed instead: %s", exc)
         return None
     if not published:
         places = ", ".join(sorted({location.address for location in shared.locations.values()}))
-        log.warning("nothing is published in %s: if a partner has published there, check the address", places)
+        log.warning(
+            "No published assets were found in %s. If a partner has already published there, check the"
+            " location.",
+            places,
+        )
     return published
 
 
@@ -237,7 +241,7 @@ def _names_in(exchange: Exchange, home: NodePlace | None) -> Iterable[str]:
     except FileError as exc:
         if exchange.address not in kept:
             raise
-        log.warning("%s; its last listing is used", exc)
+        log.warning("Cannot list the exchange, so its cached listing is used instead: %s", exc)
         return kept[exchange.address]
     if kept.get(exchange.address) != names:
         _write_cache(home, LISTING_FILE, {**kept, exchange.address: names})
@@ -261,7 +265,11 @@ def _submit_new_sidecars(
         slot for slot in published if slot not in held and AssetName.of_id(slot.asset).member != member
     ]
     if len(unknown) > SHOWN_MAX:
-        log.warning("%d published partitions are new; %d of them are looked at now", len(unknown), SHOWN_MAX)
+        log.warning(
+            "Found %d newly published partitions. Only the first %d are processed now.",
+            len(unknown),
+            SHOWN_MAX,
+        )
     for asset, partition in unknown[:SHOWN_MAX]:
         try:
             exchange, name = published[AssetSlot(asset, partition)]
@@ -272,7 +280,7 @@ def _submit_new_sidecars(
         except NodeUnreachableError:
             raise
         except (NodeError, FileError) as exc:
-            log.warning("%a %a is left out: %s", asset, partition, exc)
+            log.warning("Skipping asset %a, partition %a: %s", asset, partition, exc)
     return bool(unknown)
 
 
@@ -290,9 +298,7 @@ def _spec_if_possible(
     try:
         return _spec(asset, rows, group_name).with_io_manager_key(io_manager_key)
     except Exception as exc:  # noqa: BLE001  # whatever Dagster minds must not stop everybody's definitions
-        log.warning(
-            "the partner's asset %a is left out: Dagster does not take it (%s)", asset, type(exc).__name__
-        )
+        log.warning("Skipping partner asset %a, which Dagster rejected (%s).", asset, type(exc).__name__)
         return None
 
 
@@ -307,7 +313,7 @@ def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
             dg.StaticPartitionsDefinition([row.partition])
         except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
             log.warning(
-                "partition %a of %a is left out: Dagster does not take it (%s)",
+                "Skipping partition %a of %a, which Dagster rejected (%s).",
                 row.partition,
                 asset,
                 type(exc).__name__,
@@ -315,7 +321,9 @@ def _partitions(asset: str, rows: list[PartnerAsset]) -> list[str]:
             continue
         accepted.append(row.partition)
     if len(accepted) > PARTITIONS_MAX:
-        log.warning("%a has %d partitions; the newest %d are kept", asset, len(accepted), PARTITIONS_MAX)
+        log.warning(
+            "%a has %d partitions. Only the newest %d are listed.", asset, len(accepted), PARTITIONS_MAX
+        )
     return sorted(accepted[:PARTITIONS_MAX])
 
 
@@ -328,7 +336,7 @@ def _define_partitions(
             return build_partitions(rows[0].partitioning), ""
         except Exception as exc:  # noqa: BLE001  # see _spec_if_possible
             log.warning(
-                "ignoring the partitioning of %a, which Dagster rejects (%s)", asset, type(exc).__name__
+                "Ignoring the partitioning of %a, which Dagster rejected (%s).", asset, type(exc).__name__
             )
     if not max(rows, key=lambda row: (row.made_at, row.partition)).partition:
         return None, ""
@@ -345,7 +353,7 @@ def _explain_unavailable(rows: list[PartnerAsset]) -> str:
     for row in reversed(rows):
         if row.problem:
             return f"partition {row.partition}: {row.problem}" if row.partition else row.problem
-    return "its writer has stopped sharing it" if rows[0].is_share_stopped else ""
+    return "the partner has stopped sharing it" if rows[0].is_share_stopped else ""
 
 
 def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec:
@@ -372,7 +380,7 @@ def _spec(asset: str, rows: list[PartnerAsset], group_name: str) -> dg.AssetSpec
     if reason := _explain_unavailable(rows):
         metadata[UNAVAILABLE] = reason
         if newest.shared:
-            log.warning("Comity: steps cannot read %s: %s.", asset, reason)
+            log.warning("Comity: Steps cannot read %s: %s", asset, reason)
     if newest.shared:
         metadata[SHARED] = True
     if newest.columns:

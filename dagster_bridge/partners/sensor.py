@@ -35,6 +35,10 @@ PARTITIONS_MAX: Final = 10_000
 """Most partitions that are watched: as many as an intent can make. If there are more, the first by name are watched."""
 VERSIONS_TAG: Final = "comity/partner_versions"
 """Tag of a run of `partner_sensor`: the versions that caused it. It proves nothing: the run verifies its inputs."""
+_NO_PARTNERS: Final = (
+    "A local node has no partners. To watch partner assets, set COMITY_HOME to your organization's node"
+    " directory."
+)
 _NAMED_MAX: Final = 8
 _DIGITS: Final = 8
 """Digits of a digest in the cursor, which has one for each partition."""
@@ -88,17 +92,17 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
 
     def look(context: dg.SensorEvaluationContext) -> dg.SensorResult | dg.SkipReason:
         if local:
-            return dg.SkipReason("a local node has no partners: set COMITY_HOME to watch their assets")
+            return dg.SkipReason(_NO_PARTNERS)
         try:
             rows = newest_of_partners(*client_and_place(home, client), shared)
         except (NodeError, ConfigError) as exc:
             # The next look after the node answers again requests the missed runs.
-            return dg.SkipReason(f"the node was not asked: {exc}")
+            return dg.SkipReason(f"Could not query the node: {exc}")
         except FileError as exc:
             return dg.SkipReason(str(exc))
         stopped = sorted({row.asset for row in rows if row.is_share_stopped}.intersection(watched))
         if stopped:
-            context.log.warning("Comity: no longer shared with this organization: %s", ", ".join(stopped))
+            context.log.warning("Comity: No longer shared with your organization: %s", ", ".join(stopped))
         if target is None and job is None:
             return _report_versions(context, [row for row in rows if row.asset in watched])
         return _run_requests(context, sensor.job_name, _newest(watched, rows))
@@ -110,7 +114,7 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         job=job,
         minimum_interval_seconds=minimum_interval_seconds,
         default_status=default_status,
-        description=description or f"New versions of {', '.join(watched[:_NAMED_MAX])}",
+        description=description or f"Watches for new versions of {', '.join(watched[:_NAMED_MAX])}",
     )
     return sensor
 
@@ -118,10 +122,13 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
 def _validate_watched(name: str, watch: Sequence[str]) -> tuple[str, ...]:
     watched = tuple(dict.fromkeys(watch))
     if not watched:
-        raise ConfigError(f"the sensor {name} watches nothing: watch=['partner.example/asset']")
+        raise ConfigError(
+            f"Sensor {name} has no assets to watch. Specify at least one, as in"
+            " watch=['partner.example/asset']."
+        )
     wrong = next((asset for asset in watched if not AssetName.of_id(asset).path), None)
     if wrong is not None:
-        raise ConfigError(f"the sensor {name} watches {wrong!r}: a partner's asset is MEMBER/PATH")
+        raise ConfigError(f"Sensor {name} cannot watch {wrong!r}. Specify a partner's asset as MEMBER/PATH.")
     return watched
 
 
@@ -133,7 +140,7 @@ def _report_versions(
     seen = {slot: version for slot, version in _met(context.cursor).items() if slot in by_slot}
     new = [slot for slot, row in by_slot.items() if seen.get(slot) != row.actuation[:_DIGITS]]
     if not new:
-        return dg.SkipReason("no version is new")
+        return dg.SkipReason("No new versions.")
     keys: dict[str, dg.AssetKey] = {}
     if context.repository_def is not None:
         graph = context.repository_def.asset_graph
@@ -158,7 +165,7 @@ def _run_requests(
     missing = [asset for asset, versions in newest.items() if not versions]
     if missing:
         more = f" and {len(missing) - _NAMED_MAX} more" if len(missing) > _NAMED_MAX else ""
-        return dg.SkipReason(f"there is no version yet of {', '.join(missing[:_NAMED_MAX])}{more}")
+        return dg.SkipReason(f"Waiting for the first version of {', '.join(missing[:_NAMED_MAX])}{more}.")
     repository = context.repository_def
     if repository is not None and job_name is not None and repository.has_job(job_name):
         job = repository.get_job(job_name)
@@ -170,15 +177,16 @@ def _run_requests(
             newest = {asset: map_to_target(job, asset, versions) for asset, versions in newest.items()}
         if job.partitions_def is not None and all(versions.keys() == {""} for versions in newest.values()):
             return dg.SkipReason(
-                "the target is partitioned, but no watched asset determines which partition to run. Also watch a"
-                " partitioned asset, or remove the target and use an automation condition"
+                "The target is partitioned, but none of the watched assets determines which partition to"
+                " run. Add a partitioned asset to `watch`, or remove the target and use an automation"
+                " condition."
             )
     seen = _met(context.cursor)
     now = _complete_partitions(newest)
     new = [partition for partition in sorted(now) if seen.get(partition) != _digest(now[partition])[:_DIGITS]]
     if not new:
         return dg.SkipReason(
-            "no version is new" if now else "no partition of the target has all of its inputs yet"
+            "No new versions." if now else "No partition of the target has all of its inputs yet."
         )
     requests: list[dg.RunRequest] = []
     for partition in new[:REQUESTS_MAX]:

@@ -56,8 +56,11 @@ def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.De
     except ModuleNotFoundError as exc:
         if not f"{module}.".startswith(f"{exc.name}."):
             raise
-        advice = "name one that Python finds from here, or the file with the definitions"
-        raise ProjectError(f"there is no module {exc.name}: {advice}") from None
+        advice = (
+            "Specify a module that can be imported from this directory, or the file that contains the"
+            " definitions."
+        )
+        raise ProjectError(f"No module named {exc.name}. {advice}") from None
     return _definitions_of(imported), code_root(Path(imported.__file__ or file))
 
 
@@ -74,7 +77,7 @@ def _imported(file: str) -> ModuleType:
         return importlib.import_module(".".join(names))
     spec = importlib.util.spec_from_file_location(path.stem, path)
     if spec is None or spec.loader is None:
-        raise ProjectError(f"{file}: cannot be imported")
+        raise ProjectError(f"Cannot import {file}.")
     module = importlib.util.module_from_spec(spec)
     # Before it is executed: classes and pickles look their module up by its name.
     sys.modules[path.stem] = module
@@ -97,17 +100,17 @@ def _definitions_of(module: ModuleType) -> dg.Definitions:
     candidates = lazy or [(name, value) for name, value in values if isinstance(value, dg.Definitions)]
     if len(candidates) > 1:
         named = ", ".join(sorted(name for name, _ in candidates))
-        raise ProjectError(f"{module.__name__} has several Definitions: {named}")
+        raise ProjectError(f"{module.__name__} contains more than one Definitions object: {named}.")
     if candidates:
         value = candidates[0][1]
         definitions: object = value() if lazy and callable(value) else value
         if not isinstance(definitions, dg.Definitions):
-            raise ProjectError(f"{candidates[0][0]} of {module.__name__} gives no Definitions")
+            raise ProjectError(f"{module.__name__}.{candidates[0][0]} does not return a Definitions object.")
         return definitions
     # One of its types is unknown to Dagster itself.
     load_assets = cast("LoadAssets", dg.load_assets_from_modules)  # pyright: ignore[reportUnknownMemberType]
     assets = load_assets([module])
     jobs = [value for _, value in values if isinstance(value, dg.JobDefinition)]
     if not (assets or jobs):
-        raise ProjectError(f"{module.__name__} ({module.__file__}) holds no Definitions, and no asset or job")
+        raise ProjectError(f"{module.__name__} ({module.__file__}) contains no Definitions, assets, or jobs.")
     return dg.Definitions(assets, asset_checks=dg.load_asset_checks_from_modules([module]), jobs=jobs)

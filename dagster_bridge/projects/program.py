@@ -165,7 +165,7 @@ def _storage_notes(assets: dg.AssetsDefinition) -> Iterator[tuple[dg.AssetKey, s
         by_itself = output.dagster_type.is_nothing
         placed = DATA in assets.metadata_by_key.get(key, {})
         resource = "" if output.io_manager_key == IO_MANAGER else f"the resource {output.io_manager_key}"
-        unbound = "its function stores the data by itself" if by_itself and not placed else ""
+        unbound = "its function writes the data directly" if by_itself and not placed else ""
         yield key, unbound, "its function" if by_itself else resource
 
 
@@ -202,14 +202,14 @@ def _part_to_run(
     known = sorted(defined.name for defined in definitions.resolve_all_job_defs())
     if job not in known:
         shown = ", ".join(name for name in known if not name.startswith("__")) or "none"
-        raise ProjectError(f"there is no job {job!r}; there are {shown}")
+        raise ProjectError(f"Job {job!r} was not found. Available jobs: {shown}.")
     whole = definitions.resolve_job_def(job)
     add_partition([whole.partitions_def], partition, instance)
     why = partition_lacking(whole.partitions_def, partition, instance)
     if not why and whole.partitioned_config is None:
         why = configuration_lacking(whole)
     if why:
-        raise ProjectError(f"--once {job}: {why}")
+        raise ProjectError(f"Cannot run --once {job}: {why}")
     return Part(whole)
 
 
@@ -320,7 +320,7 @@ def _answers(
         yield {"problem": str(exc)}
     except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author is to see it
         yield {
-            "problem": f"the project does not run: {type(exc).__name__}",
+            "problem": f"The project raised {type(exc).__name__}.",
             "traceback": shown_traceback(exc),
         }
 
@@ -346,7 +346,8 @@ def shown_traceback(exc: BaseException) -> list[str]:
         lines += ["Caused by:", *_error_lines(cause)]
     if any(type(error).__name__ == _NO_MANIFEST for error in _error_chain(exc)):
         lines.append(
-            "dbt's manifest is missing. Run `dbt parse` in the dbt project, and then this command again."
+            "The dbt manifest is missing. Run `dbt parse` in the dbt project, and then run this command"
+            " again."
         )
     return lines
 

@@ -50,7 +50,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     keys = _selected(graph, select)
     whole = definitions.resolve_implicit_job_def_def_for_assets(sorted(keys))
     if whole is None:
-        raise ProjectError(f"--materialize {select!r}: these assets cannot be materialized in one run")
+        raise ProjectError(f"--materialize {select!r}: These assets cannot be materialized in a single run.")
     left: dict[dg.AssetKey, str] = {}
     add_partition([graph.get(key).partitions_def for key in keys], partition, instance)
     for key in sorted(keys):
@@ -70,15 +70,18 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     for key in sorted(left):
         below = _resolved(dg.AssetSelection.assets(key).downstream(), graph)
         for descendant in sorted(_with_required_neighbours(graph, below) & keys - set(left)):
-            left[descendant] = f"it is made from {key.to_user_string()}"
+            left[descendant] = f"it depends on {key.to_user_string()}"
     named = {key.to_user_string(): why for key, why in left.items()}
     rest = keys - set(left)
     if not rest:
         first = next(iter(named))
-        raise ProjectError(f"--materialize {select!r}: nothing can be materialized; {first}: {named[first]}")
+        raise ProjectError(
+            f"--materialize {select!r}: None of the selected assets can be materialized. {first}:"
+            f" {named[first]}"
+        )
     kept = {check for maker in _functions(graph, rest) for check in _checks_with(maker, rest)} - set(checks)
     named |= {
-        f"check {check.name} of {check.asset_key.to_user_string()}": why for check, why in checks.items()
+        f"check {check.name} on {check.asset_key.to_user_string()}": why for check, why in checks.items()
     }
     return Part(whole.get_subset(asset_selection=rest, asset_check_selection=kept), named)
 
@@ -135,7 +138,9 @@ def partition_lacking(
         return ""
     if partition:
         return f"it has no partition {partition!r}"
-    return f"a run materializes one partition, so name it, e.g. --partition {(known or ['KEY'])[-1]}"
+    return (
+        f"it is partitioned, so specify which partition to run, such as --partition {(known or ['KEY'])[-1]}"
+    )
 
 
 def configuration_lacking(job: dg.JobDefinition) -> str:
@@ -148,7 +153,7 @@ def configuration_lacking(job: dg.JobDefinition) -> str:
         if unset:
             return f"the environment variable {unset[1]} is not set"
         example = _EXAMPLE.search(message)
-        return "it needs a configuration" + (f", e.g. {example[1]}" if example else f": {message}")
+        return "it requires run configuration" + (f", e.g. {example[1]}" if example else f": {message}")
     return ""
 
 
@@ -160,7 +165,9 @@ def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
     selected: set[dg.AssetKey] = set()
     for text, keys in selections_of(graph, select):
         if not keys & graph.materializable_asset_keys:
-            raise ProjectError(f"{text!r} selects no asset that the project materializes{_hint(graph, text)}")
+            raise ProjectError(
+                f"{text!r} does not match any asset that this project materializes.{_hint(graph, text)}"
+            )
         selected |= keys
     return _with_required_neighbours(graph, selected & graph.materializable_asset_keys)
 
@@ -176,13 +183,13 @@ def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKe
         try:
             selection = _selection_of(text, names)
         except dg.DagsterError:
-            raise ProjectError(f"{text!r} is not a selection of assets{_hint(graph, text)}") from None
+            raise ProjectError(f"{text!r} is not a valid asset selection.{_hint(graph, text)}") from None
         try:
             keys = _resolved(selection, graph)
         except dg.DagsterError:
             keys = set[dg.AssetKey]()
         if not keys:
-            raise ProjectError(f"{text!r} selects no asset{_hint(graph, text)}")
+            raise ProjectError(f"{text!r} does not match any asset.{_hint(graph, text)}")
         yield text, keys
 
 
@@ -215,11 +222,11 @@ def _hint(graph: Any, text: str) -> str:
     groups = sorted({f"group:{graph.get(key).group_name}" for key in graph.materializable_asset_keys})
     near = list(dict.fromkeys(_nearest(text, names, groups)))[:NEAR_MAX]
     if near:
-        return f"; near names are {', '.join(near)}"
+        return f" Similar names: {', '.join(near)}"
     if not names:
-        return "; the project materializes no asset"
+        return " The project has no materializable assets."
     more = ", ..." if len(names) > LISTED_MAX else ""
-    return f"; there are {', '.join(names[:LISTED_MAX])}{more}"
+    return f" Available assets: {', '.join(names[:LISTED_MAX])}{more}"
 
 
 def _nearest(text: str, names: list[str], groups: list[str]) -> Iterator[str]:

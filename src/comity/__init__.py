@@ -85,8 +85,8 @@ if not TYPE_CHECKING:
             module = importlib.import_module(f"{__name__}.{_MODULES.get(name, 'steps.course.errors')}")
         except ModuleNotFoundError as exc:
             raise ModuleNotFoundError(
-                f"comity.{name} needs {exc.name}. Install it from where Comity was installed:"
-                " pip install '/path/to/comity[tables]'",
+                f"comity.{name} requires {exc.name}. Install the `tables` extra from the same source as"
+                " Comity: pip install '/path/to/comity[tables]'",
                 name=exc.name,
             ) from exc
         globals()[name] = getattr(module, name)

@@ -74,14 +74,19 @@ def preview_result(job: Look, settings: RunnerSettings) -> Done:
     try:
         file = file_of(settings, job, job.version)
         if file is None:
-            return Done("data_unreadable", "the node finds no readable file with the digest of this version")
+            return Done(
+                "data_unreadable", "The node found no readable file that matches this version's content hash."
+            )
         if not _is_table(job.version):
             size = job.version.size
-            note = f"The file is not a table, so it cannot be shown. Its {size:,} bytes have the recorded digest."
-            return Done(parts=[LookPart("file", "The file", [note])])
+            note = (
+                f"The file is not a table, so it cannot be previewed. Its content ({size:,} bytes) matches"
+                " the recorded hash."
+            )
+            return Done(parts=[LookPart("file", "File", [note])])
         return Done(parts=_Look(job, settings, _Table(file, job.version)).parts())
     except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
-        return Done("data_unreadable", f"the file of this version cannot be read ({type(exc).__name__})")
+        return Done("data_unreadable", f"Cannot read the file for this version ({type(exc).__name__}).")
 
 
 def _is_table(version: Stored) -> bool:
@@ -103,9 +108,9 @@ class _Look:
         ]
         first = LookPart("rows", "First rows", [], self._names[:COLUMNS_SHOWN], counts={"rows": table.rows})
         first.rows = table.cells(range(ROWS_SHOWN), self._names)
-        first.notes = [f"Rows shown: {len(first.rows)} of {table.rows:,}."]
+        first.notes = [f"Showing {len(first.rows)} of {table.rows:,} rows."]
         if len(self._names) > COLUMNS_SHOWN:
-            first.notes.append(f"Columns shown: the first {COLUMNS_SHOWN} of {len(self._names)}.")
+            first.notes.append(f"Showing the first {COLUMNS_SHOWN} of {len(self._names)} columns.")
         groups = LookPart("groups", "Smallest groups")
         changes = LookPart("changes", "Changes since the last released version")
         for part, fill in ((groups, self._groups), (changes, self._changes)):
@@ -113,11 +118,13 @@ class _Look:
                 fill(part)
             except _BoundError as exc:
                 part.notes.append(
-                    f"The rows were not counted: that needs more {exc} under [results] in node.toml."
+                    f"The rows could not be counted within the configured limit. Increase {exc} under"
+                    " [results] in node.toml."
                 )
             except (UnwritableError, pa.ArrowException) as exc:
                 part.notes.append(
-                    f"The rows were not counted: a column cannot be read for it ({type(exc).__name__})."
+                    "The rows could not be counted, because a column could not be read"
+                    f" ({type(exc).__name__})."
                 )
         return [columns, first, groups, changes]
 
@@ -125,7 +132,8 @@ class _Look:
         by, person = self._job.grouped_by, self._job.person
         if not by:
             part.notes.append(
-                "There is no grouping: the policy names no column to group this result by, and no quasi-identifier."
+                "No groups are shown, because the policy specifies neither a grouping column nor a"
+                " quasi-identifier for this result."
             )
             return
         hashes = self._hashes(self._table, by)
@@ -142,19 +150,22 @@ class _Look:
             [*(str(s[n]) for s in sizes.values()), *row] for n, row in zip(smallest, labels, strict=True)
         ]
         part.notes += [
-            f"Groups shown: {len(smallest)} of {len(rows):,}.",
-            f"Persons are counted by the column {person}."
+            f"Showing {len(smallest)} of {len(rows):,} groups.",
+            f"People are counted by the column {person}."
             if person
-            else "No column of the result is known to name persons. One person may have several rows.",
+            else "No column in this result is known to identify individuals, so one person may account for"
+            " several rows.",
         ]
 
     def _changes(self, part: LookPart) -> None:
         """Compare with the last released version. Its rows are only counted: a list may exclude them today."""
         before, new = self._job.before, self._table
         if before is None:
-            part.notes.append("No earlier version was approved and copied.")
+            part.notes.append("No earlier version has been approved and copied.")
             return
-        part.notes.append(f"Rows: {before.rows:,} in version {before.generation}, and {new.rows:,} now.")
+        part.notes.append(
+            f"Row count: {before.rows:,} in version {before.generation}, {new.rows:,} in this version."
+        )
         file = file_of(self._settings, self._job, before) if _is_table(before) else None
         old = _Table(file, before) if file is not None else None
         names = before.columns if old is None else old.schema.names
@@ -162,17 +173,19 @@ class _Look:
         changed = {
             "New columns": [name for name in self._names if name not in names],
             "Removed columns": [name for name in names if name not in shared],
-            "Columns with another type": [
+            "Columns whose type changed": [
                 n for n in shared if old and old.schema.field(n).type != new.schema.field(n).type
             ],
         }
         part.notes += [f"{label}: {', '.join(some)}." for label, some in changed.items() if some]
         if old is None or not shared:
             gone = (
-                "the file of that version is gone" if before.media_type else "that version no longer counts"
+                "the file for the earlier version is no longer available"
+                if before.media_type
+                else "the earlier version is no longer valid"
             )
-            why = gone if old is None else "the versions share no column"
-            part.notes.append(f"The rows cannot be compared: {why}.")
+            why = gone if old is None else "the two versions have no columns in common"
+            part.notes.append(f"The rows cannot be compared, because {why}.")
             return
         values, first, more = np.unique(self._hashes(new, shared), return_index=True, return_counts=True)
         rows, earlier = int(more.sum()), np.sort(self._hashes(old, shared))
@@ -183,7 +196,7 @@ class _Look:
         part.columns = self._names[:COLUMNS_SHOWN]
         part.rows = new.cells(np.sort(first[more > 0])[: ROWS_SHOWN // 2].tolist(), self._names)
         if any(changed.values()):
-            part.notes.append("Rows are compared in the columns that both versions have.")
+            part.notes.append("Rows are compared using only the columns that exist in both versions.")
         part.notes.append(f"Added rows: {added:,}. Removed rows: {removed:,}. A changed row counts as both.")
         if added:
             part.notes.append("Examples of added rows:")
@@ -246,4 +259,4 @@ def _text(value: Any, *, is_inner: bool = False) -> str | None:
 def _cut(text: str | None) -> str | None:
     if text is None or len(text) <= CELL_CHARS:
         return text
-    return f"{text[:CELL_CHARS]}... ({len(text) - CELL_CHARS:,} more characters are not shown)"
+    return f"{text[:CELL_CHARS]}... ({len(text) - CELL_CHARS:,} more characters)"

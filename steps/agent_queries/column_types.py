@@ -121,7 +121,9 @@ class ColumnTypes:
             leaves = leaf_types(field.type)
             marks = [self._marks.get((field.name.casefold(), leaf), "") for leaf in range(len(leaves))]
             if lost := max(map(_lost_type, leaves, marks)):
-                self._refused[field.name] = f"its type is {lost}: cast it in the asset"
+                self._refused[field.name] = (
+                    f"Its type, {lost}, is not supported. Cast it to another type in the asset"
+                )
             if lost or any(marks) or nesting_of(field.type) or not _is_kept(field.type):
                 names.append(field.name)
             elif not pa.types.is_null(field.type):
@@ -163,7 +165,7 @@ class ColumnTypes:
         if _fits_mark(array, mark):
             casts[number] = mark
         elif mark == "UHUGEINT" and pa.types.is_decimal(kind):
-            self._refused[name] = "its type is UHUGEINT: cast it in the asset"
+            self._refused[name] = "Its type, UHUGEINT, is not supported. Cast it to another type in the asset"
         elif pa.types.is_timestamp(kind) and kind.tz is None and kind.unit in ("s", "ms"):
             casts[number] = f"TIMESTAMP_{kind.unit.upper()}"
         elif pa.types.is_time(kind) and kind.unit != "ns":
@@ -183,10 +185,15 @@ class ColumnTypes:
         for name in sorted(self._names):
             cast = "" if name in self._refused else self._cast(name)
             if name in self._refused:
-                problem = f"the column {name!r} cannot be queried: {self._refused[name]}, or leave it out of the query"
+                problem = (
+                    f"Cannot query column {name!r}. {self._refused[name]}, or omit the column from the query."
+                )
                 cast = f"error({literal(problem)})::VARCHAR"
             if cast and sum(name.lower() == other.lower() for other in self._names) > 1:
-                message = f"the name of the column {name!r} differs from another only in capitals: rename it"
+                message = (
+                    f"The name of column {name!r} differs from another column's name only by case. Rename"
+                    " one of them."
+                )
                 raise unwritable("columns_not_named", message)
             replaced += [f"{cast} AS {quoted(name)}"] if cast else []
         if replaced:
@@ -200,7 +207,7 @@ class ColumnTypes:
             for casts in seen
             for number, cast in enumerate(casts)
         ):
-            self._refused[name] = "its type differs between partitions: materialize them again"
+            self._refused[name] = "Its type differs between partitions. Materialize the partitions again"
         if len(seen) != 1:
             return ""
         ((casts, kind),) = seen.items()
@@ -214,11 +221,13 @@ class ColumnTypes:
         served = self._served[leaf]
         if len(served) > CATEGORIES_MAX or any("\0" in category for category in served):
             why = (
-                f"it has more than {CATEGORIES_MAX} ordered categories, or one with a zero byte: make it text"
+                f"It has more than {CATEGORIES_MAX} ordered categories, or a category that contains a null"
+                " byte. Convert it to a string column"
             )
         elif (order := _one_order(self._orders[leaf], served)) is None:
             why = (
-                "its partitions do not tell one order of its categories: give all of them the same categories"
+                "Its partitions do not determine a single order for its categories. Use the same categories"
+                " in every partition"
             )
         else:
             return f"ENUM({', '.join(map(literal, order))})" if order else "VARCHAR"
@@ -290,7 +299,10 @@ def _map_leaves(name: str, column: Any, change: Callable[[Any, int], Any]) -> An
     try:
         return mapped(column, change)
     except (*ARROW_ERRORS, importlib.import_module("duckdb").Error):
-        message = f"values of the column {name!r} cannot be kept as they are: cast it to a plain type"
+        message = (
+            f"The values in column {name!r} cannot be stored without changing them. Cast the column to a"
+            " primitive type."
+        )
         raise unwritable("column_not_writable", message, column=name) from None
 
 

@@ -70,7 +70,7 @@ def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> li
     while not has_one_thread():
         if time.monotonic() > ends:
             raise ConfigError(
-                "a library has started a thread, so the sandbox cannot be confined, and runs no SQL"
+                "The sandbox cannot be confined, because a library has started a thread. No SQL will be run."
             )
         time.sleep(0.001)
     limits = {

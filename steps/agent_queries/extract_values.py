@@ -184,8 +184,9 @@ class Result:
                 for source in self.sources[other]:
                     if any_case(source) in hidden and not self._is_replaced(replace(change, column=source)):
                         problem = (
-                            f"the permit asks for {change.code} of the column {change.column!r}, and the column"
-                            f" {other!r} is made from {source!r} and would keep its values: leave {other!r} out"
+                            f"The permit requires {change.code} on column {change.column!r}, but column"
+                            f" {other!r} is derived from {source!r} and would expose the original values."
+                            f" Remove {other!r} from the query."
                         )
                         raise unwritable("obligation_column_invalid", problem, column=other)
 
@@ -242,7 +243,10 @@ class Result:
                     with suppress(UnwritableError):
                         texts -= texts_in(batch.column(0), change)
         if texts:
-            why = "it has values that the statement has made: select the column as it is, from a table of a pipeline"
+            why = (
+                "the query generated some of the column's values instead of selecting them unchanged from a"
+                " pipeline's table"
+            )
             raise chosen_by_agent(change, why)
 
 

@@ -49,7 +49,7 @@ class UnreadError(ComityError):
     """No place has a version that the node admits. `private` says more, for people."""
 
     def __init__(self, asset: str, private: str) -> None:
-        super().__init__(f"the data of {asset} were not found, or are not those that were recorded")
+        super().__init__(f"The data for {asset} was not found or does not match its record.")
         self.private = private
 
 
@@ -147,7 +147,10 @@ def read_partition(
         if value is not None:
             extract.reads.append(asked[-1])
             return value
-    detail = "; ".join(dict.fromkeys(problems)) or "no path of `data` under [agents] in node.toml has it"
+    detail = (
+        "; ".join(dict.fromkeys(problems))
+        or "it was not found in any `data` path under [agents] in node.toml"
+    )
     raise UnreadError(assets_as_written(table.asset), detail)
 
 
@@ -157,7 +160,7 @@ def joined_partitions(values: Iterator[object]) -> object:
         return concatenated(tables)
     except pa.ArrowException:
         raise unwritable(
-            "column_not_writable", "a column has different types in different partitions"
+            "column_not_writable", "A column has different types in different partitions."
         ) from None
 
 
@@ -257,6 +260,6 @@ def keep(making: ResultWork, result: Path) -> Done:
     return Done(
         version=version.actuation,
         rows_made=0 if is_listed else measured.rows,
-        cut="`rows_made` is not told, because it could show who is in a list" if is_listed else "",
+        cut="`rows_made` is omitted, because it could reveal who is on a list" if is_listed else "",
         columns=[(name, "") for name in measured.columns],
     )

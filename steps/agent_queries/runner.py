@@ -89,7 +89,7 @@ class _Client(PatientClient):
     def actuate(self, form: ActuationForm) -> ActuationAnswer:
         if self._is_cancelled():
             # After a denial, the staged version is discarded.
-            raise NotPermittedError("the call was cancelled", code="cancelled")
+            raise NotPermittedError("The call was canceled.", code="cancelled")
         return super().actuate(form)
 
 
@@ -156,7 +156,7 @@ class Runner:
         try:
             return self._work(job)
         except _Cancelled:
-            return Done("runner_failed", "the call was cancelled")
+            return Done("runner_failed", "The call was canceled.")
         except UnreadError as exc:
             # Definitions can also come from elsewhere than from the project's files.
             return Done("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
@@ -168,7 +168,9 @@ class Runner:
         except NodeError as exc:
             return Done(exc.code, exc.message)
         except (ComityError, OSError) as exc:
-            return Done("runner_failed", "the extract or the result cannot be written", private=str(exc))
+            return Done(
+                "runner_failed", "Cannot write the query's input data or its result.", private=str(exc)
+            )
 
     def _work(self, job: Job) -> Done:
         match job:
@@ -179,7 +181,7 @@ class Runner:
             case Run():
                 return self._run(job)
             case _:
-                raise LocalProtocolError(f"this runner does no {type(job).__name__}")
+                raise LocalProtocolError(f"this runner does not support {type(job).__name__} jobs")
 
     def _describe_tables(self, job: Describe) -> Done:
         ends, by_asset = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
@@ -208,11 +210,13 @@ class Runner:
             if self._is_cancelled():
                 raise _Cancelled from exc
             if exc.late:
-                return Done("query_timeout", f"the query was ended after {seconds} s")
+                return Done("query_timeout", f"The query timed out after {seconds} s.")
             if "views" not in job:
-                return Done("runner_failed", "the sandbox has ended before it ran a query", private=str(exc))
+                return Done("runner_failed", "The sandbox exited before it ran a query.", private=str(exc))
             return Done(
-                "query_memory", "the query ended its process, probably for lack of memory", private=str(exc)
+                "query_memory",
+                "The query process exited unexpectedly, probably because it ran out of memory.",
+                private=str(exc),
             )
         if done.worn:
             self.sandbox.close()

@@ -86,16 +86,17 @@ class Sandbox:
         (text,) = self._database.execute(f"SELECT json_serialize_sql({literal(sql)})").fetchone()
         parsed = json.loads(text)
         if parsed.get("error_type") == "parser":
-            raise StatementError("sql_wrong", "the SQL cannot be parsed", parsed["error_message"])
+            raise StatementError("sql_wrong", "Cannot parse the SQL.", parsed["error_message"])
         if parsed["error"]:
             raise StatementError(
                 "not_a_query",
-                "only one SELECT is run here: nothing changes a table, a file or a setting. `make` keeps a result."
-                " A PIVOT needs the list of its values",
+                "Only a single SELECT statement is allowed, and it cannot modify tables, files, or"
+                " settings. To save a result, use `make`. A PIVOT must list its values explicitly.",
             )
         if len(parsed["statements"]) != 1:
             raise StatementError(
-                "not_a_query", f"{len(parsed['statements'])} statements: write exactly one SELECT"
+                "not_a_query",
+                f"Expected exactly one SELECT statement, got {len(parsed['statements'])} statements.",
             )
         return parsed["statements"][0]["node"]
 
@@ -110,7 +111,7 @@ class Sandbox:
     ) -> dict[str, Any]:
         """Do one job: without views, name the tables; else write the result, or give rows, or only the columns."""
         if "\0" in sql:
-            raise StatementError("sql_wrong", "the SQL holds a zero byte")
+            raise StatementError("sql_wrong", "The SQL contains a null byte.")
         tree = self._tree(sql)
         names = table_names(tree)
         if views is None:
@@ -119,7 +120,7 @@ class Sandbox:
             self._database, self._views = self._connected(views), views
         columns = self._columns(f"query({literal(sql)})")
         if len(columns) > COLUMNS_MAX:
-            raise StatementError("answer_large", f"the result has more than {COLUMNS_MAX} columns")
+            raise StatementError("answer_large", f"The result exceeds the limit of {COLUMNS_MAX} columns.")
         answer: dict[str, Any] = {"columns": columns}
         if keep:
             self._write(sql, columns)
@@ -157,17 +158,19 @@ class Sandbox:
         size, cut = 0, ""
         while (row := fetched.fetchone()) is not None:
             if len(rows) == most:
-                return {"rows": rows, "cut": f"there are more than {most} rows"}
+                return {"rows": rows, "cut": f"the result has more than {most} rows"}
             values = [_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
             size += len(json.dumps(values))
             if size > bytes_max and rows:
-                return {"rows": rows, "cut": f"the rows have more than {bytes_max} bytes"}
+                return {"rows": rows, "cut": f"the rows exceed {bytes_max} bytes"}
             if size > ROWS_BYTES_MAX:
                 raise StatementError(
-                    "answer_large", f"one row has more than {ROWS_BYTES_MAX} bytes: select less"
+                    "answer_large",
+                    f"A single row exceeds the limit of {ROWS_BYTES_MAX} bytes. Select fewer or smaller"
+                    " columns.",
                 )
             if any(isinstance(value, str) and len(value) > CELL_CHARS_MAX for value in row):
-                cut = f"a cell has more than {CELL_CHARS_MAX} characters"
+                cut = f"a cell exceeds {CELL_CHARS_MAX} characters"
             rows.append(values)
         return {"rows": rows, "cut": cut}
 
@@ -187,11 +190,11 @@ def _answer_or_error(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict
     except StatementError as exc:
         code, message, detail = exc.code, str(exc), exc.detail
     except (duckdb.OutOfMemoryException, MemoryError):
-        code, message, detail = "query_memory", "the query needs more memory than it may have", ""
+        code, message, detail = "query_memory", "The query exceeded its memory limit.", ""
     except RecursionError:
-        code, message, detail = "sql_wrong", "the SQL is nested too deeply", ""
+        code, message, detail = "sql_wrong", "The SQL is nested too deeply.", ""
     except (duckdb.Error, ValueError) as exc:
-        code, message, detail = "sql_wrong", "the database refuses the query", str(exc)
+        code, message, detail = "sql_wrong", "The database rejected the query.", str(exc)
     return {"code": code, "message": message, "detail": detail.replace(folder, "")[:DETAIL_CHARS]}
 
 

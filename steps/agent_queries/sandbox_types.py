@@ -72,7 +72,8 @@ def result_copy(query: str, names: Sequence[str], kinds: Sequence[Any], file: Pa
     for place, (name, kind) in enumerate(zip(names, kinds, strict=True), 1):
         if lost := sorted(OPAQUE.intersection(marks.get(name, ()))):
             raise ValueError(
-                f"the column {name!r} is of type {lost[0]}, which a version cannot keep: cast it"
+                f"column {name!r} has type {lost[0]}, which cannot be stored in an asset version; cast it to"
+                " another type"
             )
         kept.append(
             f"#{place}{f'::{_file_type(kind)}' if name in marks or _ARRAY.search(str(kind)) else ''} AS {quoted(name)}"

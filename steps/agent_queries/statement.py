@@ -54,16 +54,21 @@ def table_names(tree: Any) -> list[list[str]]:
         if not isinstance(kind, str):
             continue
         if kind.endswith("_NODE") and kind not in _QUERIES:
-            raise StatementError("not_a_query", f"{kind.partition('_')[0]} is not run here: write one SELECT")
+            raise StatementError(
+                "not_a_query", f"{kind.partition('_')[0]} statements are not allowed. Use a single SELECT."
+            )
         if kind == "TABLE_FUNCTION":
             name = part["function"].get("function_name")
             if name not in TABLE_FUNCTIONS:
                 why = (
-                    f"the table function {name} is not run here: use assets, or {', '.join(TABLE_FUNCTIONS)}"
+                    f"The table function {name} is not allowed. Query assets, or use one of these functions:"
+                    f" {', '.join(TABLE_FUNCTIONS)}."
                 )
                 raise StatementError("not_a_query", why)
         if kind == "SHOW_REF" and not part.get("query"):
-            raise StatementError("not_a_query", "SHOW is not run here: the tool `assets` lists the tables")
+            raise StatementError(
+                "not_a_query", "SHOW is not allowed. To list the tables, use the `assets` tool."
+            )
         if kind == "BASE_TABLE":
             names = (part.get("catalog_name"), part.get("schema_name"), part.get("table_name"))
             parts = tuple(filter(None, names))

@@ -36,7 +36,7 @@ _NEEDS_PREVIEW: Final = "tier"
 def require_wait(wait_max_s: float) -> None:
     """Raises: ConfigError: the time is negative, or longer than `WAIT_MAX_S`."""
     if not 0.0 <= wait_max_s <= WAIT_MAX_S:
-        raise ConfigError(f"wait_max_s is {wait_max_s:g}, not from 0 to {WAIT_MAX_S:g} seconds")
+        raise ConfigError(f"wait_max_s must be between 0 and {WAIT_MAX_S:g} seconds, got {wait_max_s:g}.")
 
 
 def decided(
@@ -90,7 +90,7 @@ def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> St
     began = client.clock()
 
     def tell(_: StepAnswer, needs: str, left_s: float) -> None:
-        client.warn(f"step {form.step} waits {left_s:.0f} s at most for {needs}")
+        client.warn(f"Step {form.step} is waiting up to {left_s:.0f} s for {needs}.")
 
     try:
         answer = decided(client, form, wait_max_s, tell)
@@ -98,7 +98,7 @@ def decided_anew(client: PatientClient, form: StepForm, wait_max_s: float) -> St
         raise not_asked(form.step, exc) from exc
     if answer.outcome not in PERMITTED:
         raise not_permitted(
-            form.step, answer, client.clock() - began, "Run the step again when that has arrived."
+            form.step, answer, client.clock() - began, "Run the step again once that requirement is met."
         )
     return answer
 
@@ -118,18 +118,20 @@ def waits_for(answer: StepAnswer) -> str:
     """The needs of an undecided step, in words."""
     if answer.outcome == "held":
         silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
-        return "votes: no quorum is reachable" + (f"; silent: {', '.join(silent)}" if silent else "")
-    return listed(answer.waits_for) if answer.waits_for else "the votes of the members"
+        return "a quorum of members to become reachable" + (
+            f" (no response from {', '.join(silent)})" if silent else ""
+        )
+    return listed(answer.waits_for) if answer.waits_for else "the members' votes"
 
 
 def listed(terms: Sequence[TermForm]) -> str:
     """Causes or needs in words, joined into one sentence."""
-    return "; ".join(term.in_words() for term in terms) or "no reason given"
+    return "; ".join(term.in_words().removesuffix(".") for term in terms) or "no reason given"
 
 
 def not_asked(step: str, error: NodeError) -> StepError:
     """The error of a step whose intent the node has not taken."""
-    what = f"step {step} cannot be asked for"
+    what = f"Cannot request a permit for step {step}"
     if error.code == "input_without_lineage":
         return InputMissing(f"{what}: {error}", [TermForm(error.code, message=error.message)])
     return unanswered(StepRefused, what, error)
@@ -139,14 +141,16 @@ def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -
     """The error of a step that was refused, or is still deferred. `advice` says how to run a deferred step again."""
     intent = answer.intent[:INTENT_SHOWN]
     if answer.outcome == "refuse":
-        text = f"step {step} is refused: {listed(answer.causes)}" + (f" (intent {intent})" if intent else "")
+        text = f"Step {step} was refused: {listed(answer.causes)}" + (
+            f" (intent {intent})." if intent else "."
+        )
         return StepRefused(text, answer.causes, answer, is_local=False)
     text = (
-        f"step {step} is deferred after waiting {waited_s:.0f} s; it needs: {waits_for(answer)} (intent {intent})."
-        f" {advice}"
+        f"Step {step} is still deferred after {waited_s:.0f} s. It is waiting for {waits_for(answer)}"
+        f" (intent {intent}). {advice}"
     )
     if any(need.code in ("tier", "fresh") for need in answer.needs):
-        text += f" `comity why {intent}` shows the checks of its evidence."
+        text += f" To see how its evidence was evaluated, run `comity why {intent}`."
     return StepDeferred(text, answer.causes, answer, is_local=False)
 
 

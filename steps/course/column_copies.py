@@ -56,7 +56,9 @@ class Comparison:
             # A node of an earlier release knows no copies.
             self._compared = ComparedColumns()
         except NodeError as exc:
-            raise unanswered(StepRefused, "the classes of the inputs are not known", exc, answer) from exc
+            raise unanswered(
+                StepRefused, "Cannot determine the data classes of the inputs", exc, answer
+            ) from exc
 
     @property
     def has_classes(self) -> bool:
@@ -108,15 +110,15 @@ class Comparison:
         for copy in copies:
             if copy.column == UNNAMED_INDEX:
                 text = (
-                    f"the index holds the values of `{copy.source}`. Name it, or remove it with"
-                    " reset_index(drop=True)"
+                    f"The table's index contains the values of `{copy.source}`. Give the index a name, or"
+                    " remove it with reset_index(drop=True)."
                 )
                 raise unwritable("column_copied", text, column=copy.column, source=copy.source)
         require_unmixed(output, copies, by_source=True)
         for copy in (*self.copies, *copies):
             if copy.asset == output.asset:
                 self._client.warn(
-                    f"{copy.in_words()} in {copy.asset}, so it gets the same classes and masks."
+                    f"In {copy.asset}, {copy.in_words()}, so it inherits the same data classes and masking."
                 )
         return copies
 
@@ -182,22 +184,22 @@ class Comparison:
         if not classes:
             if copy.is_whole:
                 self._client.warn(
-                    f"{copy.in_words()} in {asset}, and is NOT masked, because the policy lists it as plain. To mask"
-                    f" it, name `{copy.column}` in the rule."
+                    f"In {asset}, {copy.in_words()} but is NOT masked, because the policy lists it under"
+                    f" `plain`. To mask it, add `{copy.column}` to the rule."
                 )
             return None
         if match.extent == "doubtful":
-            cure = "name it in the masking rule" if REPLACED in counted else "declare its source"
+            cure = "add it to the masking rule" if REPLACED in counted else "declare its source"
             self._client.warn(
-                f"`{copy.column}` of {asset} may be a copy of `{copy.source}`, and stays as it is: chance or another"
-                f" input column could explain its values. If it is a copy, {cure}. If not, list it as plain in the"
-                " policy."
+                f"Column `{copy.column}` in {asset} may be a copy of `{copy.source}`. Comity left it"
+                " unchanged, because the matching values could be a coincidence or come from another input"
+                f" column. If it is a copy, {cure}. Otherwise, list it under `plain` in the policy."
             )
             return None
         for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
             self._client.warn(
-                f"{copy.in_words()} in {asset}, and the coalition's rules do not apply to such a copy yet. Declare its"
-                f" source, or upgrade the coalition {upgrade}"
+                f"In {asset}, {copy.in_words()}, but the coalition's rules do not apply to copied columns"
+                f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
             )
         return copy if counted else None
 
@@ -272,8 +274,9 @@ def require_unmixed(
         is_withheld = not allowed_names([name], output, any_case) and can_tell_by_name
         if is_withheld or replaced_names([name], output):
             text = (
-                f"{copy.in_words()}, which the permit {'withholds' if is_withheld else 'replaces'}. Remove these"
-                " values or the column. If they may stay, list the column as plain in the policy"
+                f"Column {copy.in_words()}, which the permit {'withholds' if is_withheld else 'masks'}."
+                " Remove those values or drop the column. If the values are safe to keep, list the column"
+                " under `plain` in the policy."
             )
             raise unwritable("column_copied", text, column=copy.column, source=copy.source)
 

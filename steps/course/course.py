@@ -43,7 +43,7 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, StoredVersion, words_of
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.storage.store import Store
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
     from comity.steps.course.fetching import SharedInput
@@ -136,13 +136,13 @@ class Course:
         output = self.listed(asset, partition)
         if output is None:
             raise StepRefused(
-                f"the permit of step {self.name} does not list {asset} {partition}".rstrip(),
+                f"The permit for step {self.name} does not include {words_of(asset, partition)}.",
                 [TermForm("output_not_listed", {"asset": asset, "partition": partition})],
                 self.answer,
             )
         if output.mode not in PERMITTED:
             raise StepRefused(
-                f"the permit of step {self.name} excludes {output.asset} {partition}".rstrip(),
+                f"The permit for step {self.name} excludes {words_of(output.asset, partition)}.",
                 [*self.answer.causes, TermForm("output_excluded", {"asset": output.asset})],
                 self.answer,
             )
@@ -160,7 +160,10 @@ class Course:
         credential = self.form.credential
         preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
         if preview and self.form.outputs:
-            text = f"no policy covers these outputs, so {preview} would put them in the place of production's"
+            text = (
+                f"No policy covers these outputs, so running the step in {preview} would overwrite"
+                " production data."
+            )
             raise StepRefused(
                 text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
             )
@@ -224,7 +227,8 @@ class Course:
                 if is_last_try or has_begun or VERSION_REPLACED not in exc.codes:
                     raise
             self.client.warn(
-                f"newer versions have replaced the permitted one of {name}, so the step asks again"
+                f"The permitted version of {name} has been replaced by newer versions. Requesting a new"
+                " permit."
             )
             self.answer, self._shared = decided_anew(self.client, self.form, self.wait_max_s), {}
         return self._shared[name]
@@ -241,7 +245,7 @@ class Course:
         try:
             return self.client.read(replace(form, to_check=self._only_checks)).media_type
         except NodeError as exc:
-            raise unanswered(ReadRefused, f"{words_of(asset, partition)} cannot be verified", exc) from exc
+            raise unanswered(ReadRefused, f"Cannot verify {words_of(asset, partition)}", exc) from exc
 
     @property
     def _only_checks(self) -> bool:
@@ -317,7 +321,10 @@ class Course:
             try:
                 self.require_same_code()
             except UnwritableError as exc:
-                text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
+                text = (
+                    f"Step {self.name} was not started: {as_sentence(exc)} Start a new run to use the"
+                    " updated code."
+                )
                 raise StepRefused(text, [exc.cause], self.answer) from exc
         # Keys are given only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
@@ -338,9 +345,9 @@ class Course:
         """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
         begun = self._begun.get(slot_of(output))
         if begun is None:
-            what = f"the work on {output.asset} {output.partition}".rstrip()
+            text = f"The step never started materializing {words_of(output.asset, output.partition)}."
             cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
-            raise StepRefused(f"{what} was not begun", [cause], self.answer)
+            raise StepRefused(text, [cause], self.answer)
         return replace(
             begun,
             permitted=self.exports.adapted(begun.permitted),
@@ -460,8 +467,11 @@ class Course:
         """
         changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
         if changed:
-            cause = TermForm("context_drifted", message=f"{changed} was changed during the work")
-            text = f"the result of step {self.name} was stored and is not recorded: {cause.message}. Run it again"
+            cause = TermForm("context_drifted", message=f"{changed} changed while the step was running")
+            text = (
+                f"The output of step {self.name} was stored but not recorded, because {cause.message}. Run"
+                " the step again."
+            )
             raise WriteRefused(text, [cause], self.answer)
         # The rows that were left out count once, and not for each partition.
         new[0].restricted = restricted
@@ -469,7 +479,10 @@ class Course:
             versions.record_kept(new, self.worked_ms())
         except NodeError as exc:
             name = new[0].slot.name
-            what = f"{name} was stored and is not recorded, so no governed step accepts it until it is written again"
+            what = (
+                f"{name} was stored but not recorded, so governed steps will reject it until it is written"
+                " again"
+            )
             raise unanswered(WriteRefused, what, exc, self.answer) from exc
         for version in new:
             version.restricted = restricted
@@ -526,14 +539,14 @@ class Course:
             run=self.form.run,
             step=step,
             assets=sorted({output.asset for output in self.form.outputs}),
-            message=f"step {step} ended with {type(error).__name__} after it had read restricted data",
+            message=f"Step {step} failed with {type(error).__name__} after reading restricted data",
             codes=[TermForm("input_restricted").code],
             inputs=reads,
         )
         if not reads:
             return
         for sentence in say_refused(PatientClient(self.client, 0.0), form):
-            error.add_note(f"Comity: the input {sentence}")
+            error.add_note(f"Comity: Input {sentence}")
 
     def worked_ms(self) -> int:
         return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0

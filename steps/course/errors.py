@@ -24,7 +24,8 @@ from comity.steps.tables.formats import UnwritableError
 DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
 APPENDED: Final = (
-    "The rows may be in the table already, and a retry would append them again. Look at it first."
+    "The rows may already have been written, and a retry would append them again. Check the table before"
+    " retrying."
 )
 """The note on an error that is not retryable for this reason."""
 _OUTAGES: Final = (

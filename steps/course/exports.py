@@ -101,10 +101,11 @@ class StepExports:
         places, line = self._unaccepted(output, map(_place_of, scan()))
         if places:
             self._client.warn(
-                f"the code of {name_of(output)} seems to write or upload data itself: {places}."
-                " Comity restricts only the table that the step returns, so such a file keeps all columns. Move the"
-                f" call into a second `outgoing` asset that reads {name_of(output)}. If it sends none of these data,"
-                f" add `{line}` to the entry."
+                f"The code for {name_of(output)} appears to write or upload data directly: {places}. Comity"
+                " restricts only the table that the step returns, so any file written this way still"
+                " contains all columns. Move the call into a second `outgoing` asset that reads"
+                f" {name_of(output)}. If the call does not send any of this data, add `{line}` to the"
+                " asset's policy entry."
             )
 
     def warn_if_sent(
@@ -131,9 +132,10 @@ class StepExports:
         )
         if places:
             self._client.warn(
-                f"{name_of(output)} is no export, but seems to write or upload data elsewhere: {places}. All its"
-                ' columns can leave there. If others get them, give it an entry with data_class = "outgoing".'
-                f" Otherwise add `{line}` to the entry that covers it."
+                f"{name_of(output)} is not declared as an export, but it appears to write or upload data"
+                f" elsewhere: {places}. All of its columns could be exposed that way. If the data goes to a"
+                ' third party, add a policy entry for the asset with data_class = "outgoing". Otherwise,'
+                f" add `{line}` to the entry that covers it."
             )
 
     def warn_if_suggested(self, output: PermittedOutput, reason: str) -> None:
@@ -144,8 +146,9 @@ class StepExports:
         paths = (AssetName.of_id(pattern).path for pattern in patterns)
         if all("*" in path and not suggest_export(path) for path in paths):
             self._client.warn(
-                f"{name_of(output)} looks like an export ({reason}), but the policy does not treat it as one. Add an"
-                ' entry for it with data_class = "outgoing" or "internal", and publish the policy.'
+                f"{name_of(output)} looks like an export (it has {reason}), but the policy does not treat it"
+                ' as one. Add an entry for it with data_class = "outgoing" or "internal", and publish'
+                " the policy."
             )
 
     def _unaccepted(self, output: PermittedOutput, writes: Iterable[tuple[str, str]]) -> tuple[str, str]:
@@ -176,17 +179,19 @@ class StepExports:
         self.note(ReturnedColumns(output.asset, [], is_unseen=True))
         if export.kind == "unplaced":
             require_list(output)
-        why = "its permit changes or withholds a part of the data"
+        why = "its permit masks or withholds some of the data"
         if others:
-            why = f"it reads {', '.join(others[:NAMED_MAX])}"
+            why = f"this one reads {', '.join(others[:NAMED_MAX])}"
         elif not self._form.inputs:
-            why = "it has no input"
+            why = "this one has no inputs"
         table = f"{parts_of(name)[-1]}_table"
         text = (
-            f"{name} leaves the organization, and {what}, so Comity cannot see what it sends. Such a step may read only"
-            f" closed exports, but {why}. Use two assets. The first, such as {table}, returns the table, and its entry"
-            f' has data_class = "outgoing" and `keep`. Then {name} reads only such tables, and keeps its'
-            f' upload code. `{export.review}` lists the columns. If nothing leaves, make its entry "internal"'
+            f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"
+            f" may read only closed exports, but {why}. Split it into two assets. The first, such as"
+            f' {table}, returns the table and has a policy entry with data_class = "outgoing" and a `keep`'
+            f" allowlist. The second, {name}, reads only such tables and contains the upload code. To list"
+            f" the columns, run `{export.review}`. If the asset does not export any data, set data_class ="
+            ' "internal" in its entry instead.'
         )
         raise unwritable("export_unseen", text, asset=output.asset)
 
@@ -226,8 +231,9 @@ class StepExports:
         unlisted = (output for output in outputs if output.has_list and not output.columns)
         if names := sorted({name_of(output) for output in unlisted if output.asset not in self._notes}):
             self._client.warn(
-                f"the step stopped before Comity saw the columns of {first_of(names)}. Repeat the run and the"
-                " review for each of these exports, or add `keep = [...]` to their entries yourself."
+                f"The step stopped before Comity could inspect the columns of {first_of(names)}. Repeat the"
+                " run and the policy review for each of these exports, or add `keep = [...]` to their"
+                " policy entries manually."
             )
 
     def note_stop(self, causes: Iterable[TermForm]) -> None:

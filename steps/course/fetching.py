@@ -35,7 +35,7 @@ from comity.steps.storage.disk.large_files import ReadFile, under_salt
 from comity.steps.storage.disk.sealed_files import sealed_in
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.port import FileError, FileMissingError, StoredVersion, words_of
-from comity.steps.tables.formats import MEDIA_TYPES, Format, unwritable
+from comity.steps.tables.formats import MEDIA_TYPES, Format, as_sentence, unwritable
 
 if TYPE_CHECKING:
     from comity.node.client import StepAnswer
@@ -94,8 +94,8 @@ class SharedInput:
         course = self.course
         if not course.has_permit:
             text = (
-                f"{self.name} comes from the node of its writer, which gives it only under a permit. Read it in a step"
-                " that writes an asset, outside of audit mode"
+                f"{self.name} is fetched from the partner's node, which requires a permit. Read it in a step"
+                " that writes an asset and is not in audit mode."
             )
             raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)], course.answer)
         files = self._patiently(
@@ -110,15 +110,18 @@ class SharedInput:
         files = list(self._with_following(partition))
         if files[0].size > self.bytes_max:
             text = (
-                f"the file of {words_of(self.name, partition)} has {files[0].size:,} bytes, and the limit for partners'"
-                f" tables is {self.bytes_max:,}: read it with GovernedFilesIOManager or comity.Files, and give that a"
-                " larger partner_bytes_max"
+                f"The file for {words_of(self.name, partition)} is {files[0].size:,} bytes, which exceeds"
+                f" the limit of {self.bytes_max:,} bytes for partner tables. Read it with"
+                " GovernedFilesIOManager or comity.Files, and increase `partner_bytes_max`."
             )
             raise unwritable("table_too_large", text, bytes_max=self.bytes_max)
         sizes, data = self._patiently(lambda: self._range([file.version for file in files], 0))
         for file, size in zip(files, sizes, strict=False):
             if size > file.size * SEAL_SHARE + SEAL_BYTES:
-                raise FileError(f"{self._writer} sends {size:,} bytes for a version of {file.size:,} bytes")
+                raise FileError(
+                    f"{self._writer} is sending {size:,} bytes for a version that is recorded as"
+                    f" {file.size:,} bytes."
+                )
             self._ahead[file.partition], data = (size, bytes(data[:size])), data[size:]
             self._asked.add(file.partition)
         self._note_progress(min(FILE_RANGE_BYTES, sum(sizes)))
@@ -142,11 +145,11 @@ class SharedInput:
         words, file = words_of(self.name, partition), self._files.get(partition)
         if file is None:
             raise FileMissingError(
-                f"{self._writer} had no valid version of {words} when this step was permitted"
+                f"{self._writer} had no valid version of {words} when this step was permitted."
             )
         data, where = (
             self._whole(file, *self._ahead.pop(partition)),
-            f"{words}, from the node of {self._writer}",
+            f"{words} (fetched from {self._writer})",
         )
         form: Format = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
         sealed = sealed_in(Path(where), data.getvalue()) if file.sealed else None
@@ -178,7 +181,9 @@ class SharedInput:
                     asked.clear()
                     raise
                 if sizes != (size,):
-                    raise FileError(f"the file of {self.name} has changed its size at {self._writer}")
+                    raise FileError(
+                        f"The size of the file for {self.name} changed on {self._writer} during the transfer."
+                    )
                 return part
 
             while data.tell() < size:
@@ -193,7 +198,7 @@ class SharedInput:
 
     def _patiently(self, request: Callable[[], T]) -> T:
         """Repeat a request while the writer is absent, for `wait_max_s`, and after a lapsed permit is renewed."""
-        course, client, what = self.course, self.course.client, f"{self.name} is not fetched"
+        course, client, what = self.course, self.course.client, f"Cannot fetch {self.name}"
         deadline, renewals = None, 0
         while True:
             try:
@@ -206,20 +211,26 @@ class SharedInput:
                 course.renew()
                 continue
             if failure.code == VERSION_REPLACED:
-                raise self._passing(failure.code, f"{what}: {failure}. A retry reads the newest") from failure
+                raise self._passing(
+                    failure.code, f"{what}: {as_sentence(failure)} Retry the step to read the newest version."
+                ) from failure
             if failure.code == NOT_SHARED:
-                what = f"the step names no exchange that has {self.name}, and it is not fetched"
+                what = (
+                    f"{self.name} is not in any exchange configured for this step, and it cannot be fetched"
+                    " from the partner's node"
+                )
             if failure.code not in (WRITER_OFFLINE, TRANSFER_BROKEN):
                 raise unanswered(ReadRefused, what, failure) from failure
             if deadline is None:
                 deadline = client.clock() + course.wait_max_s
-                client.warn(
-                    f"{failure.message}. The step waits {course.wait_max_s:g} s at most for {self.name}"
-                )
+                client.warn(f"Waiting up to {course.wait_max_s:g} s for {self.name}: {failure.message}")
             if client.clock() >= deadline:
                 code = TRANSFER_BROKEN if self._fetched else failure.code
-                after = f" after {self._fetched / _MB:,.0f} MB" if self._fetched else ""
-                text = f"{what}: {failure.message}{after}. A retry helps once both nodes are online and connected"
+                after = f" (stopped after {self._fetched / _MB:,.0f} MB)" if self._fetched else ""
+                text = (
+                    f"{what}{after}: {as_sentence(failure.message)} Retry the step when both nodes are"
+                    " online and connected."
+                )
                 raise self._passing(code, text) from failure
             client.pause(PAUSE_S)
 
@@ -234,4 +245,4 @@ class SharedInput:
             self._told_at = client.clock()
         if client.clock() - self._told_at >= PROGRESS_EVERY_S:
             total, self._told_at = sum(file.size for file in self._files.values()), client.clock()
-            client.warn(f"fetching {self.name}: {self._fetched / _MB:,.0f} of {total / _MB:,.0f} MB")
+            client.warn(f"Fetching {self.name}: {self._fetched / _MB:,.0f} of {total / _MB:,.0f} MB")

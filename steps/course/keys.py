@@ -70,7 +70,7 @@ class Keyring:
         Raises:
             StepError: a key is refused, or a writer has not answered in time.
         """
-        client, what = self.client, f"no key is given for {', '.join(assets) or 'the values between ops'}"
+        client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
         intent, permit = (under.intent, under.permit) if under is not None else ("", "")
         form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
         deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
@@ -90,12 +90,14 @@ class Keyring:
             writers, left_s = " and ".join(answer.waits_for), deadline - client.clock()
             if left_s <= 0:
                 text = (
-                    f"{what}: only {writers} can give it, and has not answered within {self.wait_max_s:g} s"
+                    f"{what}: only {writers} can provide it, and there was no response within"
+                    f" {self.wait_max_s:g} s."
                 )
                 raise StepDeferred(text, [TermForm("writer_offline", {"member": writers}, message=text)])
             if writers != reported_writers:
                 client.warn(
-                    f"the step waits {left_s:.0f} s at most for {writers}, for the keys of its sealed inputs"
+                    f"Waiting up to {left_s:.0f} s for {writers} to provide the keys for the step's sealed"
+                    " inputs."
                 )
                 reported_writers = writers
             client.pause(min(PAUSE_S, left_s))

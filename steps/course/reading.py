@@ -53,7 +53,7 @@ def verified(
             fetched=version.fetched,
             realm=answer.apart if answer is not None else "",
         )
-        what = f"{words_of(asset.name, partition)} cannot be verified"
+        what = f"Cannot verify {words_of(asset.name, partition)}"
         try:
             return client().read(form)
         except NodeError as exc:
@@ -82,7 +82,10 @@ def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVers
     heading, open_with = version.sealed
     key = key_of(heading) if key_of is not None else None
     if key is None:
-        why = "is sealed, and no key that this step has got fits it: it is changed, or no permitted output reads it"
+        why = (
+            "is sealed, and none of this step's keys can decrypt it. Either the file was modified, or none"
+            " of the step's permitted outputs reads it."
+        )
         text = f"{version.where} {NO_KEY if key_of is None else why}"
         raise ReadRefused(text, [TermForm("input_sealed", {"asset": heading.asset}, message=text)])
     return replace(version, content=open_with(key), sealed=None)

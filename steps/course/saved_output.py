@@ -78,7 +78,7 @@ class SavedOutput(KeptOutput):
         except sharing.NotTakenError:
             raise
         except UnwritableError as exc:
-            self.course.client.warn(f"partners get no file of {shared[0].slot.name}: {exc}")
+            self.course.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
 
     def may_add(self) -> bool:
         """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""

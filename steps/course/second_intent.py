@@ -18,8 +18,8 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.samples_and_previews import kept_in
 
 _ADVICE: Final = (
-    "When that has arrived, run the step again: it continues this request, unless it has stored another output. If you"
-    " declare the sources of these columns, the step needs only one decision."
+    "Once that requirement is met, run the step again. It will resume this request unless it has already"
+    " stored another output. To avoid the second decision, declare the sources of these columns."
 )
 
 
@@ -66,11 +66,12 @@ def asked_again(
         StepError: there is no such permit. The error names the copies.
     """
     causes, asked_at = copy_causes(form.column_copies), client.clock()
-    step = f"{form.step}, in which {asking.listed(causes)},"
+    step = f"{form.step} (in which {asking.listed(causes)})"
 
     def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
         client.warn(
-            f"step {step} waits {left_s:.0f} s at most for {needs} (intent {answer.intent[: asking.INTENT_SHOWN]})"
+            f"Step {step} is waiting up to {left_s:.0f} s for {needs} (intent"
+            f" {answer.intent[: asking.INTENT_SHOWN]})."
         )
 
     try:
@@ -84,12 +85,15 @@ def asked_again(
     permitted = {slot_of(output): output for output in answer.outputs}
     exclusions = [cause for output in answer.left_out for cause in output.causes]
     if exclusions:
-        text = f"step {step} is refused: {asking.listed(exclusions)}"
+        text = f"Step {step} was refused: {asking.listed(exclusions)}."
         raise WriteRefused(text, [*exclusions, *causes], answer)
     has_same_outputs = permitted.keys() == unrecorded.keys()
     is_same_work = has_same_outputs and kept_in(answer) == kept_in(first) and answer.way == first.way
     if not is_same_work or any(_is_wider(permitted[slot], before) for slot, before in unrecorded.items()):
-        text = f"step {step} has got a permit of another kind. Declare the sources of these columns, and run it again"
+        text = (
+            f"Step {step} received a second permit that is incompatible with its first one. Declare the"
+            " sources of these columns, and run the step again."
+        )
         raise WriteRefused(text, causes, answer)
     return answer
 

@@ -93,7 +93,7 @@ def send_file(
         write(cast("BinaryIO", sender))
         sent = sender.finish(stored)
     except NodeError as exc:
-        message = f"it is shared, and the node has not taken its file: {exc}"
+        message = f"The asset is shared, but the node did not accept its file: {exc}"
         raise NotTakenError(TermForm(exc.code, message=message)) from exc
     return sent if sent is not None and stored is None else ("", 0)
 

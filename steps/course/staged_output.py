@@ -135,7 +135,7 @@ class StagedOutput(Output):
         except sharing.NotTakenError as exc:
             version.problem = exc
         except UnwritableError as exc:
-            self.course.client.warn(f"partners get no file of {version.slot.words()}: {exc}")
+            self.course.client.warn(f"Partners will not be able to fetch {version.slot.words()}: {exc}")
         else:
             version.measured = replace(stored, shared=shared)
 
@@ -179,5 +179,5 @@ def _finish_earlier_writes(course: Course, store: Store, slots: Sequence[Slot]) 
             own = asset if folder == IN_PLACE else asset.apart(folder)
             finish_recorded(course.client, own, slot.partition, course.answer.apart)
         except NodeError as exc:
-            what = f"the earlier staged data of {slot.words()} cannot be verified"
+            what = f"Cannot verify the data that an earlier run staged for {slot.words()}"
             raise unanswered(WriteRefused, what, exc, course.answer) from exc

@@ -98,7 +98,10 @@ def begin_work(
             before, answer = answer, _submit_again(client, form, answer)
             is_just_renewed = True
             if not _permits_same_work(before, answer, outputs, reads=reads):
-                text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
+                text = (
+                    f"The permit for step {form.step} expired, and the new decision is different. Run the"
+                    " step again."
+                )
                 raise StepRefused(text, [TermForm(exc.code)], answer, node_error=exc) from exc
             if answer.intent != before.intent:
                 position = 0
@@ -139,7 +142,7 @@ def _start_error(client: PatientClient, answer: StepAnswer, asset: str, error: N
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
             answer = client.step(answer.intent, 0.0)
-    return unanswered(StepRefused, f"the work on {asset} may not start", error, answer)
+    return unanswered(StepRefused, f"Cannot start materializing {asset}", error, answer)
 
 
 def _fetch_keys_and_lists(
@@ -176,7 +179,9 @@ def _submit_again(client: PatientClient, form: StepForm, before: StepAnswer) -> 
     try:
         return client.submit_step(form)
     except NodeError as exc:
-        raise unanswered(StepRefused, f"step {form.step} cannot be asked for again", exc, before) from exc
+        raise unanswered(
+            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+        ) from exc
 
 
 def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
@@ -188,9 +193,13 @@ def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAn
     try:
         answer = client.step(before.intent, WAIT_SLICE_S)
     except NodeError as exc:
-        raise unanswered(StepRefused, f"step {form.step} cannot be asked for again", exc, before) from exc
+        raise unanswered(
+            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+        ) from exc
     if not _permits_same_work(before, answer, before.outputs, reads=True):
-        text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
+        text = (
+            f"The permit for step {form.step} expired, and the new decision is different. Run the step again."
+        )
         raise StepRefused(text, [TermForm("permit_expired")], answer)
     values = next((output.values for output in before.outputs), None)
     return replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])

@@ -24,7 +24,7 @@ from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError, MeasuredVersion, Slot, Storage
 from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
     from comity.node.client.version_answers import OutputState
@@ -146,7 +146,7 @@ def _send_subject_index(version: NewVersion) -> None:
         try:
             version.measured = version.output.indexed(version.measured)
         except NodeError as exc:
-            message = f"the node has not taken its index of subjects: {exc}"
+            message = f"The node did not accept the subject index: {exc}"
             version.problem = UnwritableError(TermForm("subjects_not_indexed", message=message))
 
 
@@ -165,7 +165,7 @@ def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], wo
             first.actuation = output.discard(first.measured, TermForm("dry_run"), passed=True)
         except NodeError as exc:
             raise unanswered(
-                WriteRefused, f"the dry run of {asset} is not recorded", exc, output.answer
+                WriteRefused, f"Cannot record the dry run of {asset}", exc, output.answer
             ) from exc
         first.became = "taken_away"
         return 1
@@ -206,8 +206,16 @@ def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> Ste
         with contextlib.suppress(*DENIED):
             version.output.discard(measured, problem.cause)
     except NodeError as exc:
-        return unanswered(WriteRefused, f"that {asset} is discarded ({problem}) is not recorded", exc, answer)
-    text = f"{asset} is discarded: {problem}; the previous version stays"
+        return unanswered(
+            WriteRefused,
+            f"The new version of {asset} was discarded: {as_sentence(problem)} The node could not record"
+            " this",
+            exc,
+            answer,
+        )
+    text = (
+        f"The new version of {asset} was discarded: {as_sentence(problem)} The previous version is unchanged."
+    )
     return WriteRefused(text, [problem.cause], answer)
 
 
@@ -216,7 +224,7 @@ def _handle_failed_request(
 ) -> StepError:
     """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
     output, asset = asked[0].output, asked[0].permitted.asset
-    what = f"{asset} is not recorded, so the previous version stays"
+    what = f"{asset} was not recorded, so the previous version is unchanged"
     if isinstance(error, DENIED):
         for version in asked:
             version.became = "not_recorded"
@@ -227,7 +235,8 @@ def _handle_failed_request(
             version.became = "not_recorded"
     else:
         what = (
-            f"whether {asset} is recorded is not known; the next step that reads or writes it asks the node"
+            f"Cannot confirm that {asset} was recorded (the next step that reads or writes it will check"
+            " with the node)"
         )
     return unanswered(WriteRefused, what, error, output.answer)
 

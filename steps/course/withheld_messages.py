@@ -54,35 +54,39 @@ def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tu
             unlisted |= dict.fromkeys(undecided_among(gone, permitted), permitted.export)
             (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
     for change in changes:
-        yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {typed}` names the rule."
+        yield (
+            logging.INFO,
+            f"The permit for {name} required Comity to {change}. To see the rule, run `comity why {typed}`.",
+        )
     if subject:
         sentence = (
-            f"{name} has a subject column, and min_group_rows counts rows, so a group can be one person."
-            f" Add `distinct={subject}` to the rule."
+            f"{name} has a subject column, but min_group_rows counts rows, so a group could consist of a"
+            f" single person. Add `distinct={subject}` to the rule."
         )
         yield logging.WARNING, sentence
     if export := next(iter(unlisted.values()), None):
         sentence = (
-            f"the table that {name} returned is written without {columns_in_words(list(unlisted))}, because `keep` does"
-            f" not list them. To decide on them, run {export.review_for(list(unlisted))}."
+            f"{name} was written without the following columns, which are not in its `keep` allowlist:"
+            f" {columns_in_words(list(unlisted))}. To review them, run {export.review_for(list(unlisted))}."
         )
         yield logging.WARNING, sentence
     if undeclared:
         sentence = (
-            f"{name} is written without {', '.join(sorted(undeclared))}. Neither the asset's definition nor the policy"
-            " lists them, so the permit does not cover them. To keep them, declare them, or add them to `columns` of"
-            " its entry."
+            f"{name} was written without the following columns: {', '.join(sorted(undeclared))}. The permit"
+            " does not cover them, because neither the asset's definition nor the policy lists them. To"
+            " keep them, declare them in the asset's definition, or add them to `columns` in its policy"
+            " entry."
         )
         yield logging.WARNING, sentence
     if withheld:
         sentence = (
-            f"the table that {name} returned is written without {columns_in_words(sorted(withheld))}, because the"
-            f" permit does not include them. `comity why {typed}` names the rule."
+            f"{name} was written without the following columns, which its permit does not allow:"
+            f" {columns_in_words(sorted(withheld))}. To see the rule, run `comity why {typed}`."
         )
         yield logging.INFO, sentence
     if rows:
         sentence = (
-            f"{name} is written without {'1 row' if rows == 1 else f'{rows} rows'}, under an obligation of its permit."
-            f" `comity withheld {typed}` says more."
+            f"{'1 row was' if rows == 1 else f'{rows} rows were'} filtered out of {name}, as its permit"
+            f" requires. For details, run `comity withheld {typed}`."
         )
         yield logging.INFO, sentence

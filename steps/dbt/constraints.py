@@ -22,20 +22,21 @@ def require_constraints_met(
         nulled = [name for name in covered if name in withheld]
         changed = nulled or [name for name in covered if name in replaced]
         if changed and _is_violated(model, constraint, covered, has_withheld=bool(nulled)):
-            action, names = "withholds" if nulled else "replaces the values of", ", ".join(map(repr, changed))
+            action, names = "withholds" if nulled else "masks", ", ".join(map(repr, changed))
             conflicts.append(
-                f"its permit {action} {names}, which violates the contract's {constraint.kind} constraint"
+                f"The permit {action} {names}, which violates the {constraint.kind} constraint in the"
+                " model's contract."
             )
     if not conflicts:
         return
-    text = "; ".join(conflicts)
+    text = " ".join(conflicts)
     if withheld:
-        text += ". Under a contract, a withheld column is built as NULL"
-    text += ". Remove the constraint, or remove the column from both the model and its contract"
+        text += " When a model has a contract, withheld columns are built as NULL."
+    text += " Remove the constraint, or remove the column from both the model and its contract."
     if model.relation() is not None:
         text += (
-            f". The old table {model.name} is still there, with any protected values that it contains."
-            " Drop it, or rebuild it with --full-refresh after fixing the contract"
+            f" The existing table {model.name} was left in place, including any protected values that it"
+            " contains. Drop it, or fix the contract and rebuild it with --full-refresh."
         )
     raise unwritable(NOT_ENFORCEABLE, text)
 

@@ -36,7 +36,7 @@ from comity.steps.permits.column_names import allowed_names, groups_for
 from comity.steps.permits.export_locks import require_list
 from comity.steps.permits.obligations import is_searched
 from comity.steps.storage.port import UNBOUND
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 
 
 class HeldModels:
@@ -69,7 +69,9 @@ class HeldModels:
             for model in models:
                 decided = [self._plan.sources.lists[at] for at in planned[model]]
                 if (lists := current.of_node(graph, model)) is None:
-                    raise ConfigError(f"dbt compiles {model} from other files than Dagster's manifest names")
+                    raise ConfigError(
+                        f"dbt compiles {model} from different files than those listed in Dagster's manifest"
+                    )
                 _require_decided(model, lists, decided)
                 files.update(lists[1], () if files else lists[0])
                 if model.startswith("seed.") and graph["nodes"][model]["package_name"] == current.name:
@@ -78,7 +80,7 @@ class HeldModels:
                 raise ConfigError(f"{min(added)} was added")
             for path in {file.rpartition("#")[0] or file for file in files}:
                 if is_touched(str(current.places.get(path, current.root / path)), self._began_ns):
-                    raise ConfigError(f"{path} was written while dbt read it")
+                    raise ConfigError(f"{path} was modified while dbt was reading it")
         except ConfigError as exc:
             cause = _drift_cause(str(exc))
             self._write(BuiltModel(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
@@ -97,8 +99,8 @@ class HeldModels:
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             raise model.refusal(
-                f"{model.id} is not an output of this step, so nobody has decided on it. Let Dagster select the"
-                " models: dbt.cli([...], context=context). After a change of the project, run `dbt parse`"
+                f"{model.id} is not an output of this step, so it has no permit. Let Dagster select the"
+                " models with dbt.cli([...], context=context). If the project has changed, run `dbt parse`."
             )
         # Other adapters have materializations of their own, which may keep rows.
         is_known = model.has_driver or model.materialized in ("table", "view", "seed", "incremental")
@@ -110,7 +112,10 @@ class HeldModels:
                 require_list(permitted, returned.columns)
             require_supported(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
-                text = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
+                text = (
+                    "The model's table has digest=False, which the policy must allow explicitly. Set"
+                    " `unbound = true` in the asset's policy entry."
+                )
                 raise unwritable("output_not_bound", text)
             permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
             require_classed_history(model, permitted, self._withheld_above(model))
@@ -122,11 +127,11 @@ class HeldModels:
             raise self._refuse(model, exc.cause) from exc
         if model.adds_to_table() and (excess := _excess(model, permitted)):
             if not model.has_driver:
-                why = f"Comity changes no older rows with dbt's adapter {model.dialect}"
-                raise self._refuse(model, excess, why, "Drop the table, or run dbt with --full-refresh")
+                why = f"Comity cannot modify existing rows with the dbt {model.dialect} adapter."
+                raise self._refuse(model, excess, why, "Drop the table, or run dbt with --full-refresh.")
             self._set_aside[model.id] = _withhold(model, permitted)
         if model.refreshes_view() and (excess := _excess(model, permitted)):
-            cure = "dbt only refreshes this materialized view. Run it with --full-refresh, to build the view anew"
+            cure = "dbt would only refresh this materialized view. Run dbt with --full-refresh to rebuild it."
             raise self._refuse(model, excess, cure)
         with self._lock:
             so_far = self._withheld[model.id]
@@ -148,7 +153,9 @@ class HeldModels:
             return
         # dbt reads a seed only when it loads it.
         if model.id in self._seeds and is_touched(self._seeds[model.id], self._began_ns):
-            raise self._refuse(model, _drift_cause(f"{self._seeds[model.id]} was written while dbt read it"))
+            raise self._refuse(
+                model, _drift_cause(f"{self._seeds[model.id]} was modified while dbt was reading it")
+            )
         # The table has all partitions, so its digest would be that of none of them.
         hashes = not permitted.partition and model.id not in self._plan.without_digest
         with model.committed():
@@ -194,7 +201,7 @@ class HeldModels:
             if model.id in self._withheld:
                 withheld[model.id] = sorted(self._withheld[model.id].columns)
         lacking = [
-            f"the permit of {self._plan.models[name].asset} withholds {column!r}"
+            f"the permit for {self._plan.models[name].asset} withholds column {column!r}"
             for name, columns in withheld.items()
             for column in columns
             if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
@@ -202,13 +209,15 @@ class HeldModels:
         permitted = self._plan.models.get(model.id)
         if permitted is not None and permitted.columns and model.reads_itself and "column" in str(error):
             lacking.append(
-                f"{permitted.asset} reads its own table, which has only the columns that its permit allows"
+                f"{permitted.asset} reads its own table, which contains only the columns that its permit"
+                " allows"
             )
         is_changed = withheld.get(model.id) or (permitted is not None and is_computed(permitted))
         if is_changed and "constraint" in str(error).lower():
             lacking.append(
-                "a withheld or masked column may violate a constraint. If so, remove that constraint. A failed"
-                " build leaves any old table in place, with the protected values that it contains"
+                "a withheld or masked column may violate a constraint. If so, remove that constraint. A"
+                " failed build leaves any existing table in place, including the protected values that it"
+                " contains"
             )
         return "; ".join(lacking)
 
@@ -232,7 +241,7 @@ class HeldModels:
 
     def _refuse(self, model: Model, cause: TermForm, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
-        message = ". ".join([f"{asset}: {cause.message}", *more])
+        message = " ".join([f"{asset}: {as_sentence(cause.message)}", *more])
         problem = TermForm(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
@@ -250,26 +259,31 @@ def _require_decided(model: str, lists: list[dict[str, str]], decided: list[dict
     for files in lists:
         if files not in decided:
             changed = [path for path in files if all(known.get(path) != files[path] for known in decided)]
-            raise ConfigError(f"{changed[0]} has changed" if changed else f"a file of {model} was removed")
+            raise ConfigError(
+                f"{changed[0]} has changed" if changed else f"a source file of {model} was removed"
+            )
 
 
 def _drift_cause(change: str) -> TermForm:
-    cure = "Run `dbt parse`, reload the definitions, and start the run again"
+    cure = "Run `dbt parse`, reload the definitions, and start a new run."
     return TermForm(
-        "context_drifted", message=f"the dbt project is not as the step has measured it: {change}. {cure}"
+        "context_drifted",
+        message=(
+            f"The dbt project has changed since Comity hashed it for this step: {as_sentence(change)} {cure}"
+        ),
     )
 
 
 def _take_out_of_use(model: Model, permitted: PermittedOutput) -> str:
     """Set aside a built relation that exceeds its permit. Returns a sentence that says what is left."""
     if not model.has_driver:
-        place, rest = model.withhold((), ""), "No table has the model's name now"
+        place, rest = model.withhold((), ""), "There is no longer a table with the model's name."
     elif is_computed(permitted):
         # Nobody can tell which rows of a changed table are those of a hook.
-        place, rest = model.withhold((), f"delete from {model.name}"), "The table is emptied"
+        place, rest = model.withhold((), f"delete from {model.name}"), "The model's table is now empty."
     else:
-        place, rest = _withhold(model, permitted), "Its permitted part stays"
-    return f"All of it is in {place}. {rest}" if place else "The view is dropped"
+        place, rest = _withhold(model, permitted), "The model's table now contains only the permitted data."
+    return f"The unrestricted data was moved to {place}. {rest}" if place else "The view was dropped."
 
 
 def _withhold(model: Model, permitted: PermittedOutput) -> str:
@@ -305,7 +319,7 @@ def _is_limited(permitted: PermittedOutput) -> bool:
 
 def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    with model.engine.shielded(f"{model.name} cannot be checked", hides=bool(permitted.obligations)):
+    with model.engine.shielded(f"Cannot check {model.name}", hides=bool(permitted.obligations)):
         return excess_of(BuiltRelation(model), permitted) if _is_limited(permitted) else None
 
 

@@ -488,8 +488,9 @@ def check_dbt() -> None:
             if problem:
                 first, last = VERSIONS
                 raise ConfigError(
-                    f"dbt-core {_installed_version()} does not fit: governed models need {module}.{use}, and {problem}."
-                    f" Install dbt-core {first} to {last}: pip install 'dbt-core~={last}.0'"
+                    f"dbt-core {_installed_version()} is not supported. Governed models require"
+                    f" {module}.{use}, but it is missing or has changed ({problem}). Install a dbt-core"
+                    f" version from {first} to {last}: pip install 'dbt-core~={last}.0'"
                 )
 
 
@@ -504,7 +505,7 @@ def _signature_problem(function: Any, used: list[str]) -> str:
         if param.default is param.empty and param.kind not in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
     ]
     more = [] if "..." in used else [name for name in required if name not in used]
-    return f"it also requires the parameter {more[0]!r}" if more else ""
+    return f"it requires the additional parameter {more[0]!r}" if more else ""
 
 
 def _installed_version() -> str:
@@ -517,7 +518,7 @@ def _installed_version() -> str:
 def _refuse_command(name: str, *_: object, **__: object) -> None:
     from click import ClickException
 
-    raise ClickException(f"`dbt {name}` cannot hold models to their permits. Use `dbt build` or `dbt run`.")
+    raise ClickException(f"Comity cannot enforce permits with `dbt {name}`. Use `dbt build` or `dbt run`.")
 
 
 def hold_models(holder: ModelHolder) -> None:
@@ -578,7 +579,7 @@ def hold_models(holder: ModelHolder) -> None:
                 timing=[],
                 thread_id=threading.current_thread().name,
                 execution_time=0,
-                message=f"not tested: {reason}",
+                message=f"Test skipped: {reason}",
                 adapter_response={},
                 failures=1,
             )
@@ -610,8 +611,8 @@ def _latest_view_name(original: Callable[[], Any], arguments: Mapping[str, Any])
             continue
         if (other.database, other.schema, other.alias.lower()) == (node.database, node.schema, name.lower()):
             raise _dbt_error()(
-                f"the view of the latest version of {node.name} would replace {other.unique_id}."
-                " Give it another name: latest_version_pointer: {alias: NAME}"
+                f"The view for the latest version of {node.name} would replace {other.unique_id}. Give the"
+                " view a different name with `latest_version_pointer: {alias: NAME}`."
             )
     return name
 

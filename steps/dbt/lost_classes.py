@@ -35,14 +35,20 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
     # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
     sources = sql_sources(model.sql, model.dialect)
     if not sources.complete:
-        text = "the sources of its columns cannot be read, and may have a class. Move its sql_header into a pre_hook"
+        text = (
+            "Comity cannot determine the sources of the model's columns, which may have a data class. Move"
+            " the model's sql_header into a pre_hook."
+        )
         raise unwritable("columns_undeclared", text)
     return with_followed_classes(sources, permitted, model.engine, _cure)
 
 
 def _cure(data_class: str) -> str:
     meta = f"{{comity: {{data_class: {data_class}}}}}"
-    return f"Name the column and its sources in the SQL, or give it the class in its meta: {meta}"
+    return (
+        "List the column and its sources explicitly in the SQL, or assign the class in the column's `meta`:"
+        f" {meta}"
+    )
 
 
 def require_classed_history(model: Model, permitted: PermittedOutput, lacking: Collection[str]) -> None:
@@ -59,9 +65,10 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
         if not _is_filled(model, name):
             raise unwritable(
                 "columns_undeclared",
-                f"its older rows have values in {name!r}, which a permit now withholds from its inputs. No record"
-                " gives them a class. Run dbt with --full-refresh, or give the column its class in its meta:"
-                " {comity: {data_class: CLASS}}",
+                f"The table's existing rows contain values in column {name!r}, which a permit now withholds"
+                " from the model's inputs, and no record assigns a data class to those values. Run dbt with"
+                " --full-refresh, or assign the class in the column's `meta`: {comity: {data_class:"
+                " CLASS}}",
             )
 
 

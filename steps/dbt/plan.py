@@ -92,7 +92,7 @@ def read_plan(path: Path) -> Plan:
         if plan.values is not None:
             path.unlink()
     except (OSError, msgspec.DecodeError) as exc:
-        raise ConfigError(f"{path} is not a plan for dbt: {exc}") from exc
+        raise ConfigError(f"Cannot read the dbt plan file {path}: {exc}") from exc
     return plan
 
 
@@ -123,5 +123,5 @@ class Results:
         except FileNotFoundError:
             pass
         except (OSError, msgspec.DecodeError) as exc:
-            raise ConfigError(f"{self.path} is not a list of results of dbt: {exc}") from exc
+            raise ConfigError(f"Cannot read the dbt results file {self.path}: {exc}") from exc
         return self._built

@@ -60,20 +60,21 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     if not withheld and not permitted.obligations:
         return Withheld()
     if not engine.can_restrict:
-        raise _unsupported(model, f"does not list the column {min(withheld)!r}")
+        raise _unsupported(model, f"does not allow column {min(withheld)!r}")
     if keys := sorted(name for name in withheld if engine.folded(name) in model.keys):
         raise unwritable(
-            NOT_ENFORCEABLE, f"its permit withholds the column {keys[0]!r}, by which dbt finds its rows again"
+            NOT_ENFORCEABLE,
+            f"The permit withholds column {keys[0]!r}, which dbt uses to match existing rows.",
         )
     if needed := model.needed_of_own(sorted(withheld)):
         raise unwritable(
             NOT_ENFORCEABLE,
-            f"its permit withholds the column {needed!r}, which its query reads from its own table",
+            f"The permit withholds column {needed!r}, which the model's query reads from its own table.",
         )
     kept = model.columns_kept(types)
     shape = [name for name in withheld if engine.folded(name) in kept]
     try:
-        with engine.shielded("its query failed", hides=bool(permitted.obligations)):
+        with engine.shielded("The model's query failed", hides=bool(permitted.obligations)):
             permitted_query = _query_from_table if is_computed(permitted) else _query_for_view
             model.sql, removed = permitted_query(model, permitted, shape)
             require_constraints_met(model, list(types), withheld, replaced_names(types, permitted))
@@ -121,14 +122,17 @@ def require_supported(model: Model, permitted: PermittedOutput) -> None:
     if model.has_driver:
         return
     if is_computed(permitted):
-        raise _unsupported(model, f"asks for {_value_codes(permitted)}")
+        raise _unsupported(model, f"requires {_value_codes(permitted)}")
     if not model.engine.can_restrict and needs_adapter(permitted):
-        raise _unsupported(model, "withholds a part of it")
+        raise _unsupported(model, "withholds some of the model's data")
 
 
 def _unsupported(model: Model, what: str) -> UnwritableError:
-    cure = "Use dbt-duckdb or dbt-postgres. In Spark and Snowflake, a Python asset can return a comity.Query"
-    text = f"its permit {what}, and Comity cannot apply that with dbt's adapter {model.dialect}"
+    cure = (
+        "Use dbt-duckdb or dbt-postgres. For Spark and Snowflake, use a Python asset that returns a"
+        " comity.Query."
+    )
+    text = f"The permit {what}, but Comity cannot enforce that with the dbt {model.dialect} adapter"
     return unwritable(NOT_ENFORCEABLE, f"{text}. {cure}")
 
 
@@ -147,17 +151,22 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
     if not is_computed(permitted):
         return
     if model.materialized not in ("table", "incremental"):
-        cure = f"This model is materialized as {model.materialized}. Set materialized='table'"
+        cure = f"This model is materialized as {model.materialized}. Set materialized='table'."
     elif model.adds_to_table():
-        cure = "dbt would add to the older rows. Run it with --full-refresh, or set materialized='table'"
+        cure = (
+            "dbt would add to the existing rows instead. Run dbt with --full-refresh, or set"
+            " materialized='table'."
+        )
     elif model.reads_itself:
-        cure = "Its query reads the older rows of its own table. Remove {{ this }} from the query"
+        cure = "The model's query reads existing rows from its own table. Remove {{ this }} from the query."
     elif model.has_header:
-        cure = "Its query would run before its sql_header. Move the header into a pre_hook"
+        cure = "The model's query would run before its sql_header. Move the header into a pre_hook."
     else:
         return
-    older = ". Until then, the older table or view stays as it is" if model.relation() is not None else ""
-    text = f"its permit asks for {_value_codes(permitted)}, which needs a table that is built anew. {cure}{older}"
+    older = (
+        " Until then, the existing table or view remains unchanged." if model.relation() is not None else ""
+    )
+    text = f"The permit requires {_value_codes(permitted)}, so the table must be fully rebuilt. {cure}{older}"
     raise unwritable(NOT_ENFORCEABLE, text)
 
 
@@ -168,7 +177,9 @@ def _require_whole(model: Model, permitted: PermittedOutput) -> None:
     may_be_whole = names and not permitted.obligations
     if may_be_whole and len(allowed_names(names, permitted, model.engine.folded)) == len(names):
         return
-    what = "A seed" if model.kind == "seed" else "A Python model"
-    hint = "" if names else ". Declare its columns in the project"
-    text = f"its permit withholds a part of it. {what} cannot be narrowed before it is built{hint}"
+    what = "a seed" if model.kind == "seed" else "a Python model"
+    hint = "" if names else " Declare its columns in the dbt project."
+    text = (
+        f"The permit withholds some of the data, but Comity cannot restrict {what} before it is built.{hint}"
+    )
     raise unwritable(NOT_ENFORCEABLE, text)

@@ -27,7 +27,7 @@ def shapes_in(engine: Engine, rows: str, names: Sequence[str]) -> list[ColumnSha
     """
     if not names:
         return []
-    with engine.shielded("the sample of the rows has failed", hides=True):
+    with engine.shielded("Cannot sample the rows", hides=True):
         types = engine.columns(rows)
         kinds: list[Kind] = [engine.kind(types[name]) for name in names]
         values = (f"comity_rows.{engine.quote(name)}" for name in names)

@@ -66,13 +66,13 @@ class Target:
 
     def dataset(self) -> DatasetForm | None:
         """The place of the table; None if it does not exist."""
-        with self.engine.reading(f"{self} cannot be looked at"):
+        with self.engine.reading(f"Cannot inspect {self}"):
             name = self.engine.find_table(self.name)
             return self.engine.dataset(name) if name is not None else None
 
     def has_rows(self, belongs: PartitionFilter) -> bool:
         """Whether the table is known to have rows of one partition."""
-        with self.engine.reading(f"{self} cannot be read"):
+        with self.engine.reading(f"Cannot read {self}"):
             if not belongs or self.engine.find_table(self.name) is None:
                 return False
             return self.engine.has_rows(self.rows(belongs))
@@ -81,7 +81,7 @@ class Target:
         """The assets whose tables have one of these whole names in this engine, each with that name."""
         engine, last = self.engine, {name[-1].casefold() for name in names}
         meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
-        with engine.reading("the tables of assets cannot be looked at"):
+        with engine.reading("Cannot look up the assets' tables"):
             whole = {
                 asset: engine.find_table(name) for asset, name in meant.items() if name[-1].casefold() in last
             }
@@ -107,7 +107,10 @@ class Target:
         for declared, key in belongs.items():
             (name,) = as_permitted([declared], list(types), engine.folded)
             if name not in types:
-                problem = f"the column {declared!r} tells partitions apart, and the table lacks it, or it is withheld"
+                problem = (
+                    f"The partition column {declared!r} is missing from the table or is withheld by the"
+                    " permit."
+                )
                 raise unwritable("partitions_not_mapped", problem)
             column, kind = engine.quote(name), engine.kind(types[name])
             wanted = period_of(key) if isinstance(key, str) and kind in ("time", "zoned") else key
@@ -161,8 +164,8 @@ def connected(connection: object, what: str) -> Generator[Engine]:
         if engine is None:
             kind = EngineFailedError if _MISCONFIGURED.search(reasons) else EngineUnavailableError
             raise kind(
-                f"the connection of {what} cannot be opened ({reasons}). The error's text may quote a password, so it"
-                " is not shown: open the connection by yourself to read it"
+                f"Cannot open the connection for {what} ({reasons}). The driver's error message is hidden,"
+                " because it may contain a password. To see it, open the connection manually."
             )
         yield engine
     finally:
@@ -177,7 +180,8 @@ def connected(connection: object, what: str) -> Generator[Engine]:
 def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
     if isinstance(source, str):
         raise ConfigError(
-            f"{what} names the resource {source!r}, and only Dagster has resources: give a connection"
+            f"The connection for {what} refers to the resource {source!r}, but resources are available only"
+            " in Dagster. Pass a connection instead."
         )
     for _ in range(_STEPS_MAX):
         if hasattr(source, "raw_connection"):
@@ -195,8 +199,9 @@ def _engine(source: Any, what: str, stack: ExitStack) -> Engine:
         else:
             break
     raise ConfigError(
-        f"the connection of {what} is {with_article(type(source).__name__)}, which Comity cannot use: give a"
-        " function that opens a connection, or name the resource's method, as in 'warehouse.open'"
+        f"The connection for {what} is {with_article(type(source).__name__)}, which Comity does not support."
+        " Pass a function that opens a connection, or specify a method of the resource, such as"
+        " 'warehouse.open'."
     )
 
 

@@ -22,7 +22,7 @@ def contacts_in(
     """
     if not engine.can_search:
         return None
-    with engine.shielded("the search of values has failed", hides=True):
+    with engine.shielded("The PII scan failed", hides=True):
         types = engine.columns(rows)
         texts = {name: engine.as_text(f"comity_rows.{engine.quote(name)}", types[name]) for name in names}
         searched = {name: text for name, text in texts.items() if text}

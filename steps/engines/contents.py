@@ -39,7 +39,7 @@ _PARENT: Final = "_dlt_parent_id"
 class EngineRows(Result):
     """Rows in an engine, as a result. A column without values only keeps the shape of its table."""
 
-    def __init__(self, engine: Engine, rows: str, origin: Rows, what: str = "the table") -> None:
+    def __init__(self, engine: Engine, rows: str, origin: Rows, what: str = "The table") -> None:
         self.engine, self.source, self.types = engine, rows, engine.columns(rows)
         super().__init__(list(self.types), self._distinct, origin, engine.folded, what=what)
 
@@ -65,12 +65,17 @@ class EngineRows(Result):
 
     def require_without(self, names: Sequence[str]) -> None:
         if filled := self.filled(sorted(names)):
-            why = f"{self.what} has values in the column {filled[0]!r}, which the permit withholds"
+            why = f"{self.what} contains values in column {filled[0]!r}, which the permit withholds."
             raise unwritable("staged_column_not_permitted", why, column=filled[0])
         if names and (labelled := self.engine.without_labels(self.source).keys() & names):
             name = min(labelled)
-            why = f"the permit withholds the column {name!r}, and its type in the table lists values"
-            raise unwritable("staged_column_not_permitted", f"{why}: change the type to text", column=name)
+            why = (
+                f"The permit withholds column {name!r}, but the column's type in the table enumerates its"
+                " values."
+            )
+            raise unwritable(
+                "staged_column_not_permitted", f"{why} Change the column's type to text.", column=name
+            )
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         engine, kind = self.engine, self.types[change.column]
@@ -156,7 +161,7 @@ def content_as(target: Target, belongs: PartitionFilter, media_type: str) -> Mea
     """
     engine = target.engine
     if (name := engine.find_table(target.name)) is None:
-        raise FileMissingError(f"{target} does not exist")
+        raise FileMissingError(f"Cannot find {target}.")
     rows = target.rows(belongs)
     if not is_in_engine(media_type):
         # An IO manager has stored a data frame there, or dbt has built a small model.
@@ -176,12 +181,15 @@ def recorded_content(target: Target, belongs: PartitionFilter, media_type: str) 
     """
     if not media_type:
         return UNBOUND
-    with target.engine.reading(f"{target} cannot be read"):
+    with target.engine.reading(f"Cannot read {target}"):
         return content_as(target, belongs, media_type)
 
 
 def require_hashable(target: Target, permitted: PermittedOutput) -> None:
     """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
     if not target.table.digest and not permitted.unbound:
-        why = f"{target} has digest=False, and the policy has to allow that: set `unbound = true` in the asset's entry"
+        why = (
+            f"digest=False is set for {target}, which the policy must allow explicitly. Set `unbound = true`"
+            " in the asset's policy entry."
+        )
         raise unwritable("output_not_bound", why, asset=permitted.asset)

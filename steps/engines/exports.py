@@ -56,5 +56,8 @@ def search_warnings(engine: Engine, names: list[str], permitted: PermittedOutput
         return []
     if not columns_to_search(names, permitted):
         return []
-    what = f"the kept columns of {name_of(permitted)} are not searched for addresses and numbers"
-    return [f"{what}: Comity has no adapter that can search in {engine.dialect}."]
+    what = (
+        f"The exported columns of {name_of(permitted)} were not scanned for PII such as email addresses and"
+        " phone numbers"
+    )
+    return [f"{what}, because Comity does not support scanning in {engine.dialect}."]

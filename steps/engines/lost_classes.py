@@ -46,9 +46,12 @@ def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> P
         return permitted
     lineage = sources_of(engine, rows[1:-1])
     if permitted.classed and not lineage.is_read:
-        why = "Comity cannot parse the query, so it cannot tell which columns are made from a classed column"
+        why = (
+            "Comity cannot parse the query, so it cannot determine which columns are derived from"
+            " classified columns."
+        )
         raise unwritable(
-            "columns_undeclared", f"{why}. Simplify the SQL, or declare the sources of its columns"
+            "columns_undeclared", f"{why} Simplify the SQL, or declare the sources of the output columns."
         )
     if not permitted.columns:
         # No forecast has followed the classes that the asset's own entry gives by name.
@@ -59,16 +62,16 @@ def permit_for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> P
     for name, sources in (column for column in lineage.columns if column[0] in real):
         for change in changes:
             if any_case(change.column) in map(any_case, sources):
-                why = f"the column {name!r} is made from it, and would keep the real values"
-                cure = "Drop that column, name it in the rule, or declare the asset's columns"
+                why = f"column {name!r} is derived from it and would expose the original values"
+                cure = f"Drop {name!r}, add it to the rule, or declare the asset's columns."
                 raise unfit(change, f"{why}. {cure}")
     return permitted
 
 
 def _class_remedy(data_class: str) -> str:
     return (
-        "Declare its sources in the asset's definition (`dagster/column_lineage`, or `sources` of comity.Asset), or"
-        f" give it the class {data_class} there"
+        "Declare the column's sources in the asset's definition (`dagster/column_lineage`, or `sources` in"
+        f" comity.Asset), or assign it the class {data_class} there."
     )
 
 
@@ -110,12 +113,16 @@ def with_followed_classes(
         if is_withheld:
             more.add(key_of(name))
         elif lost:
-            source = "a column" if source == ALL_COLUMNS else f"the column {source!r}"
+            source = "a column" if source == ALL_COLUMNS else f"column {source!r}"
             if permitted.has_list and given == PERSONAL:
-                raise personal_kept({name: f"may be made from {source} of the class {PERSONAL}"}, permitted)
-            why = f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
+                raise personal_kept(
+                    {name: f"may be derived from {source} with the class {PERSONAL}"}, permitted
+                )
+            why = f"Column {name!r} may be derived from {source} with the class {given}."
             raise unwritable(
-                "columns_undeclared", f"{why} the run, so the record would lose the class. {cure(given)}"
+                "columns_undeclared",
+                f"{why} This could not be detected before the run, so the column would be recorded without"
+                f" that class. {cure(given)}",
             )
     exempt = [name for name in permitted.exempt if key_of(name) not in more]
     return replace(permitted, withheld_keys="".join(sorted(withheld | more)), exempt=exempt)

@@ -29,6 +29,9 @@ ERROR_CHARS: Final = 500
 """Most characters of an engine's own error that a message repeats."""
 BATCH_ROWS: Final = 50_000
 """Rows or distinct values that are in Python at a time."""
+IS_VIEW: Final = "it is a view"
+HAS_ROW_SECURITY: Final = "it has row-level security"
+"""Prefixes of `Engine.obstacle` for tables that can hide rows. Adapters must use them, because checks rely on them."""
 _TRANSIENT_STATES: Final = (
     "08",
     "25P03",
@@ -182,7 +185,10 @@ class Engine(ABC):
     def error_text(self, error: Exception, *, hides: bool) -> str:
         """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
         if hides:
-            return f"{type(error).__name__}. Its text is not shown, because it may quote a withheld value"
+            return (
+                f"{type(error).__name__}. The error message is hidden, because it may contain a withheld"
+                " value."
+            )
         return f"{type(error).__name__}: {str(error).strip()[:ERROR_CHARS]}"
 
     def is_transient(self, error: Exception) -> bool:

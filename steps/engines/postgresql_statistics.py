@@ -11,6 +11,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.port import Engine, EngineFailedError
 from comity.steps.permits.nested_fields import unrestrictable
+from comity.steps.tables.formats import as_sentence
 
 LOCK_WAIT: Final = "10s"
 """Longest wait for another writer. The table is committed by then, and its record waits."""
@@ -59,12 +60,14 @@ def clear_statistics(table: str, rows: EngineRows, permitted: PermittedOutput) -
         return []
     query = _SAMPLED.format(table=engine.literal(table), columns=columns)
     try:
-        with engine.shielded("Comity could not renew them", hides=True), engine.transaction(writes=True):
+        with engine.shielded("Comity could not refresh them", hides=True), engine.transaction(writes=True):
             cures = _renew(engine, query)
     except EngineFailedError as exc:
-        cures = [f"{exc}. Run ANALYZE {table}"]
+        cures = [f"{as_sentence(exc)} Run: ANALYZE {table}"]
     return [
-        f"the statistics of {table} may still show withheld values, as in pg_stats. {cure}" for cure in cures
+        f"The planner statistics for {table} may still expose withheld values, for example in pg_stats."
+        f" {cure}"
+        for cure in cures
     ]
 
 
@@ -75,7 +78,7 @@ def _renew(engine: Engine, query: str) -> list[str]:
     if own := ", ".join(sorted(table for table in owned if owned[table])):
         engine.run(f"analyze {own}")
     others = ", ".join(sorted(table for table in owned if not owned[table]))
-    cures = [f"Let the owner run ANALYZE {others}"] if others else []
+    cures = [f"Ask the table's owner to run: ANALYZE {others}"] if others else []
     stale = ", ".join(str(number) for _, number, _, is_stale in engine.run(query) if is_stale)
     if not stale:
         return cures
@@ -90,7 +93,10 @@ def _renew(engine: Engine, query: str) -> list[str]:
     if not is_superuser:
         return [
             *cures,
-            f"ANALYZE skips empty tables and a statistics target of 0. Let a superuser run: {removal}",
+            (
+                "ANALYZE skips empty tables and columns with a statistics target of 0. Ask a superuser to"
+                f" run: {removal}"
+            ),
         ]
     engine.run(f"{removal}; analyze {own}")
     return cures

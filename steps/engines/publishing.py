@@ -30,7 +30,7 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.storage.port import MeasuredVersion
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import RestrictedTable
@@ -59,7 +59,7 @@ def require_publishable(
         UnwritableError: the permit cannot be applied in this engine, or the table cannot be replaced.
         EngineFailedError: the engine fails.
     """
-    with target.engine.reading(f"{target} cannot be looked at"):
+    with target.engine.reading(f"Cannot inspect {target}"):
         _replaceable_table(target, permitted or _WHOLE, parts)
 
 
@@ -84,7 +84,10 @@ def publish(
     """
     engine, permit = target.engine, permitted or _WHOLE
     rows = as_rows(engine, query.sql)
-    failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
+    failing = (
+        f"A database error occurred, so {target} is unchanged (unless the connection was lost during the"
+        " commit)"
+    )
     with engine.shielded(failing), engine.transaction(writes=True):
         engine.lock(target.name)
         name = _replaceable_table(target, permit, parts)
@@ -96,13 +99,13 @@ def publish(
                 _require_fit(target, name, empty)
             part = restrict_query(engine, rows, permit, replaces=target.sql if name else "")
             if not engine.can_restrict and part.withheld:
-                raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
+                raise _unsupported(engine, f"The permit does not allow column {min(part.withheld)!r}")
             # A query may give other rows each time, so a search needs them in a table, too.
             is_checked = (
                 permit.obligations or subject or any(parts.values()) or has_text(engine, rows, permit)
             )
             staged = _staged(target, name, part, is_checked=bool(is_checked))
-            checked = EngineRows(engine, staged, "restricted", "the result of the query")
+            checked = EngineRows(engine, staged, "restricted", "The query result")
             columns = require_within(checked, permit)
             require_no_findings(checked.findings(permit), permit)
             where = _partitions_condition(target, staged, permit, parts)
@@ -142,13 +145,13 @@ def _permit_for(
     # Steps without a query need nothing that follows SQL.
     from comity.steps.engines.lost_classes import permit_for_query
 
-    with engine.shielded("the engine does not accept the query"):
+    with engine.shielded("The database rejected the query"):
         # No row is read yet, so the engine may name a mistake in the statement.
         engine.columns(rows)
     if note is not None:
         with engine.shielded(failing, hides=True):
             note(engine, rows)
-    with engine.shielded("the engine does not accept the query"):
+    with engine.shielded("The database rejected the query"):
         return permit_for_query(engine, rows, permit)
 
 
@@ -161,20 +164,28 @@ def _replaceable_table(
     if permitted is not _WHOLE:
         require_hashable(target, permitted)
     if not engine.can_restrict and needs_adapter(permitted):
-        raise _unsupported(engine, "the permit withholds a part of the table")
+        raise _unsupported(engine, "The permit withholds some of the table's data")
     if any(partition and not belongs for partition, belongs in parts.items()):
-        problem = f"each partition replaces its own rows of {target}: name their column in `partition_column`"
+        problem = (
+            f"Each partition replaces only its own rows in {target}, so a partition column is required."
+            " Specify it in `partition_column`."
+        )
         raise unwritable("partitions_not_mapped", problem)
     if lacking := engine.lacking(target.name):
-        raise unwritable("table_not_replaceable", f"to write {target}, the connection needs {lacking}")
+        raise unwritable("table_not_replaceable", f"To write to {target}, the connection needs {lacking}.")
     name = engine.find_table(target.name)
     if name is not None and (why := engine.obstacle(name)):
-        raise unwritable("table_not_replaceable", f"Comity does not replace the rows of {target}: {why}")
+        raise unwritable(
+            "table_not_replaceable", f"Comity cannot replace the rows in {target}, because {why}."
+        )
     return name
 
 
 def _unsupported(engine: Engine, why: str) -> UnwritableError:
-    text = f"{why}, and Comity cannot restrict a query in {engine.dialect}: return a data frame, or use another engine"
+    text = (
+        f"{why}, but Comity cannot restrict queries in {engine.dialect}. Return a DataFrame, or use a"
+        " different database."
+    )
     return unwritable(NOT_ENFORCEABLE, text)
 
 
@@ -184,31 +195,41 @@ def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
     old, new = engine.columns(target.sql), engine.columns(f"({part.select()})")
     sources = dict(zip(old, as_permitted(list(old), part.names, engine.folded), strict=True))
     cure = (
-        "Change the query or the table (ALTER TABLE). Or drop the table, which ends its rights and views, and"
-        f" materialize the asset again (DROP TABLE {target.sql})"
+        "Change the query, or change the table with ALTER TABLE. Alternatively, run `DROP TABLE"
+        f" {target.sql}` and materialize the asset again, but note that dropping the table also affects its"
+        " grants and dependent views."
     )
     lacks = [column for column, source in sources.items() if source not in part.names]
     adds = [column for column in new if column not in sources.values()]
     if lacks or adds:
         problem = " and ".join(
-            f"{what} {_listed(some)}" for what, some in (("lacks", lacks), ("adds", adds)) if some
+            f"{what} {_listed(some)}" for what, some in (("is missing", lacks), ("adds", adds)) if some
         )
-        raise unwritable("columns_changed", f"the query {problem}, compared with {target}. {cure}")
+        raise unwritable(
+            "columns_changed", f"The query's columns do not match {target}: the query {problem}. {cure}"
+        )
     labelled = engine.without_labels(target.sql)
     for column, source in sources.items():
         if column in labelled and new.get(source) != old[column]:
-            problem = f"the type of the column {column!r} in {target} lists values, and the new rows have another type"
+            problem = (
+                f"Column {column!r} in {target} has an enumerated type, but the new rows use a different type"
+            )
             raise unwritable("columns_changed", f"{problem}. {cure}")
         if source in new and not _fits(engine, new[source], old[column]):
-            problem = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
+            problem = (
+                f"Column {column!r} has type {old[column]} in {target}, but type {new[source]} in the new"
+                " rows"
+            )
             raise unwritable("columns_changed", f"{problem}. {cure}")
     required = engine.required(name) if part.withheld else set[str]()
     if strict := [
         column for column, source in sources.items() if source in part.withheld and column in required
     ]:
         allow = f"ALTER TABLE {target.sql} ALTER COLUMN {engine.quote(strict[0])} DROP NOT NULL"
-        problem = f"the permit withholds {_listed(strict)}, and {target} declares that NOT NULL"
-        raise unwritable("columns_changed", f"{problem}. Allow missing values first ({allow})")
+        problem = f"The permit withholds {_listed(strict)}, which {target} declares as NOT NULL."
+        raise unwritable(
+            "columns_changed", f"{problem} Drop the constraint first, for example with `{allow}`."
+        )
 
 
 def _fits(engine: Engine, new: str, old: str) -> bool:
@@ -244,10 +265,13 @@ def _partitions_condition(
     kept = set(allowed_names(names, permitted, engine.folded)) - replaced_names(names, permitted)
     if lost := [name for name in names if any_case(name) in named and name not in kept]:
         name = lost[0]
-        why = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
+        why = f"The permit withholds or masks the partition column {name!r}. Partition by a different column."
         raise unwritable(NOT_ENFORCEABLE, why)
     if outside := engine.count(target.outside(parts.values(), staged)):
-        why = f"rows of no partition of this run, by {_listed(sorted(named))}: {outside}"
+        why = (
+            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
+            f" {_listed(sorted(named))}."
+        )
         raise unwritable("staged_rows_of_another_partition", why, rows=outside)
     return " or ".join(f"({target.where(belongs, staged)})" for belongs in parts.values())
 

@@ -39,18 +39,18 @@ def as_rows(engine: Engine, sql: str) -> str:
     try:
         tokens = sqlglot.tokenize(sql, read=engine.parser or None)
     except sqlglot.errors.SqlglotError:
-        raise _no_query("a string, a quoted name or a comment in it does not end") from None
+        raise _no_query("contains an unterminated string, quoted identifier, or comment") from None
     kinds, depth = [token.token_type.name for token in tokens], 0
     while kinds[-1:] == ["SEMICOLON"]:
         sql = sql[: tokens[len(kinds) - 1].start]
         kinds.pop()
     if not kinds or "SEMICOLON" in kinds:
-        raise _no_query("it has several statements" if kinds else "it is empty")
+        raise _no_query("contains several statements" if kinds else "is empty")
     for kind in kinds:
         if (depth := depth + (kind == "L_PAREN") - (kind == "R_PAREN")) < 0:
-            raise _no_query("it closes a parenthesis that it has not opened")
+            raise _no_query("contains an unmatched closing parenthesis")
     if writing := next((kind for kind, _ in _parts(engine, sql) if kind in _WRITING), ""):
-        raise _no_query(f"it writes, by {writing.removesuffix('Table').upper()}")
+        raise _no_query(f"writes data with {writing.removesuffix('Table').upper()}")
     return f"({sql}\n)"
 
 
@@ -60,12 +60,13 @@ def tables_read(target: Target, sql: str) -> set[Name]:
     parts = _parts(engine, sql)
     if not parts:
         target.warn(
-            f"the query for {target} cannot be parsed, so its tables are not compared with its inputs"
+            f"Cannot parse the query for {target}, so the tables that it reads are not checked against its"
+            " declared inputs."
         )
     tables = [table for kind, table in parts if kind == "Table" and table.name]
     named = {_name(engine, table.parts) for table in tables if not _is_cte(engine, table)}
     whole_names: set[Name | None] = set()
-    with engine.reading("the tables of the query cannot be looked at"):
+    with engine.reading("Cannot look up the tables that the query reads"):
         for name in (name for name in named if len(name) <= PARTS_MAX):
             # An adapter refuses a name that may mean a temporary table.
             with suppress(UnwritableError, EngineFailedError):
@@ -107,4 +108,6 @@ def _parts(engine: Engine, sql: str) -> list[tuple[str, Any]]:
 
 
 def _no_query(why: str) -> UnwritableError:
-    return unwritable("query_invalid", f"a Query is one SELECT statement that only reads, and {why}")
+    return unwritable(
+        "query_invalid", f"A Query must be a single read-only SELECT statement, but this one {why}."
+    )

@@ -20,9 +20,9 @@ def is_of_rows(media_type: str) -> bool:
 def loaded_as(target: Target, belongs: PartitionFilter, media_type: str) -> tuple[MeasuredVersion, object]:
     """As `recorded_content`, with the rows that were hashed."""
     engine = target.engine
-    with engine.reading(f"{target} cannot be read"):
+    with engine.reading(f"Cannot read {target}"):
         if engine.find_table(target.name) is None:
-            raise FileMissingError(f"{target} does not exist")
+            raise FileMissingError(f"Cannot find {target}.")
         content = content_as(target, belongs, media_type) if media_type else UNBOUND
         return content, engine.loaded(target.rows(belongs))
 
@@ -32,7 +32,7 @@ def some_rows(target: Target) -> object:
     from comity.steps.tables.column_values import ENGINE_ROWS
 
     engine = target.engine
-    with engine.reading(f"{target} cannot be read", hides=True):
+    with engine.reading(f"Cannot read {target}", hides=True):
         if engine.find_table(target.name) is None:
             return None
         if engine.count(target.sql) <= ENGINE_ROWS:

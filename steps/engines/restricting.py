@@ -142,7 +142,7 @@ def withheld_columns(engine: Engine, types: Mapping[str, str], permitted: Permit
     require_decided(list(types), permitted)
     allowed = allowed_names(list(types), permitted, engine.folded)
     if not allowed:
-        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+        raise unwritable("columns_none_permitted", "The permit does not allow any of the table's columns.")
     require_flat((name for name in allowed if engine.kind(types[name]) == "nested"), permitted)
     return [name for name in types if name not in allowed]
 
@@ -171,8 +171,9 @@ def _require_real_values(
         if any(engine.has_rows(f"({new} intersect {pseudonyms_in(table, name)})") for name in stored):
             raise unwritable(
                 NOT_ENFORCEABLE,
-                f"the query reads pseudonyms of its own table {table} into {change.column!r}, and pseudonyms of these"
-                " would join nothing. Select all rows from the inputs, or add rows by partitions",
+                f"The query reads pseudonyms from its own table {table} into column {change.column!r}."
+                " Pseudonymizing them a second time would break joins. Select all rows from the inputs, or"
+                " use partitions to add rows incrementally.",
                 column=change.column,
             )
 

@@ -6,7 +6,6 @@ Both count as parts of the table. So do the copies that dlt leaves in its stagin
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -15,7 +14,7 @@ from typing import Final
 from comity.node.client import PermittedOutput, TermForm
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
-from comity.steps.engines.port import Engine
+from comity.steps.engines.port import HAS_ROW_SECURITY, IS_VIEW, Engine
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import excess_of
@@ -33,13 +32,14 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.storage.port import MeasuredVersion, with_older_rows
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
 _KEPT: Final = (
-    "Comity deletes nothing that a step writes. Change the step to leave them out. Before it runs again"
+    "Comity never deletes data that a step writes directly. Change the step so that it omits this data."
+    " Before running the step again"
 )
 _BY_NAME: Final = (
-    f"A table named TABLE{NESTED}NAME counts as a child table, unless it belongs to another asset. "
+    f"A table named TABLE{NESTED}NAME is treated as a child table unless it belongs to another asset. "
 )
 
 
@@ -71,15 +71,23 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
             or withholds a column that the step has `declared`.
     """
     require_list(permitted, list(declared))
-    cure = "Hand Comity a comity.Query or a data frame"
+    cure = "Give Comity a comity.Query or a DataFrame to write instead"
     if changes_values(permitted) or withheld_groups(permitted):
         asked = "; ".join(term.in_words() for term in permitted.obligations)
-        why = f"the step writes its table by itself, and no look at a table confirms this obligation: {asked}"
-        raise unwritable(NOT_ENFORCEABLE, f"{why}. {cure}", asset=permitted.asset)
+        why = (
+            "The step writes its table directly, and Comity cannot verify these obligations by inspecting"
+            f" the table: {asked}"
+        )
+        raise unwritable(NOT_ENFORCEABLE, f"{why}.", f"{cure}.", asset=permitted.asset)
     allowed = permitted.allowed(declared)
     if beyond := ", ".join([repr(name) for name in declared if name not in allowed][:NAMED_MAX]):
-        why = f"the step writes its table by itself and declares {beyond}, which the permit does not allow"
-        raise unwritable(NOT_ENFORCEABLE, f"{why}. {cure}, or leave that out", asset=permitted.asset)
+        why = (
+            "The step writes its table directly and declares columns that the permit does not allow:"
+            f" {beyond}"
+        )
+        raise unwritable(
+            NOT_ENFORCEABLE, f"{why}.", f"{cure}, or remove those columns.", asset=permitted.asset
+        )
 
 
 def look_before(
@@ -133,8 +141,8 @@ def look_after(
     require_checkable(permitted, ())
     with _reading(target, permitted):
         if (name := engine.find_table(target.name)) is None:
-            problem = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
-            raise unwritable(NOT_ENFORCEABLE, f"{problem}. Name the table that the step writes")
+            problem = f"Cannot find {target}, so Comity cannot verify what the step wrote or where."
+            raise unwritable(NOT_ENFORCEABLE, problem, "Specify the table that the step actually writes.")
         children = children_of(engine, name)
 
         def content_of(partition: str) -> MeasuredVersion:
@@ -151,7 +159,10 @@ def look_after(
             and not engine.has_snapshots
             and contents != {key: content_of(key) for key in parts}
         ):
-            problem = f"{target} has changed while Comity checked it: let only one step write it at a time"
+            problem = (
+                f"Comity detected a change to {target} while checking it. Make sure that only one step"
+                " writes to the table at a time."
+            )
             raise unwritable(NOT_ENFORCEABLE, problem)
         older = [column for column in columns if before.filled is None or column in before.filled]
         versions: dict[str, MeasuredVersion] = {}
@@ -190,18 +201,18 @@ def _require_new_rows_seen(
         return
     outside = target.outside(written, target.sql)
     empty = [key for key, belongs in parts.items() if not engine.has_rows(target.rows(belongs))]
-    cure = f"Compare the partition's key with the values of {', '.join(map(repr, written[0]))}"
+    check = f"that the partition key matches the values in {', '.join(map(repr, written[0]))}"
     if empty and (count := engine.count(outside)):
-        unseen = f"{target} has no row of the partition {empty[0]}"
+        unseen = f"Partition {empty[0]} has no rows in {target}"
         added = 0 if before.other_rows is None else count - before.other_rows
         if added > 0:
-            message = f"{unseen}, and new rows of no partition of this run: {added}. {cure}"
-            raise unwritable("partitions_not_mapped", message, rows=added)
-        target.warn(f"{unseen}. If you expect some: {cure}")
+            message = f"{unseen}, but {pluralize(added, 'row')} appeared outside this run's partitions."
+            raise unwritable("partitions_not_mapped", message, f"Check {check}.", rows=added)
+        target.warn(f"{unseen}. If you expected rows, check {check}.")
     # Partitions from before a rule may break it until they are written again.
     must_fit = bool(empty) or before.others_fit
     if must_fit and (problem := _excess_rows(engine, name, outside, permitted)):
-        raise _refusal(problem, f"They are rows of no partition of this run. {cure}")
+        raise _refusal(problem, f"These rows are outside this run's partitions. Check {check}.")
 
 
 def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManager[None]:
@@ -209,9 +220,11 @@ def _reading(target: Target, permitted: PermittedOutput) -> AbstractContextManag
     engine = target.engine
     require_hashable(target, permitted)
     if not engine.can_restrict and needs_adapter(permitted):
-        problem = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
-        raise unwritable(NOT_ENFORCEABLE, f"{problem}. Return a data frame instead", asset=permitted.asset)
-    return engine.reading(f"{target} cannot be read", hides=withholds(permitted))
+        problem = (
+            f"The permit restricts {target}, but Comity cannot verify such restrictions in {engine.dialect}."
+        )
+        raise unwritable(NOT_ENFORCEABLE, problem, "Return a DataFrame instead.", asset=permitted.asset)
+    return engine.reading(f"Cannot read {target}", hides=withholds(permitted))
 
 
 def _load_id(engine: Engine, rows: str, which: str) -> str:
@@ -262,7 +275,11 @@ def _check_tables(
     for belongs in parts.values():
         where = f" where {target.where(belongs, target.sql)}" if belongs else ""
         if problem := _excess_rows(engine, name, target.rows(belongs), permitted):
-            raise _refusal(problem, f"{_KEPT}, delete them, or all rows: delete from {target.sql}{where}")
+            raise _refusal(
+                problem,
+                f"{_KEPT}, delete the offending rows, or delete all rows with: delete from"
+                f" {target.sql}{where}",
+            )
     return stored, list(dict.fromkeys(filter(None, columns)))
 
 
@@ -271,22 +288,22 @@ def _excess_rows(engine: Engine, name: Name, rows: str, permitted: PermittedOutp
     if not permitted.obligations:
         return None
     if _why_hidden(engine, name) == "row-level":
-        problem = f"row-level security may hide rows of {engine.named(name)} from the check"
-        raise unwritable(NOT_ENFORCEABLE, f"{problem}: give Comity a connection that sees all rows")
+        problem = f"Row-level security may prevent Comity from checking some rows of {engine.named(name)}."
+        raise unwritable(NOT_ENFORCEABLE, f"{problem} Use a connection that can see all rows.")
     return excess_of(_WrittenRows(engine, name, "", rows), permitted) if engine.has_rows(rows) else None
 
 
 def _refusal(problem: TermForm, cure: str) -> UnwritableError:
     """The error for data that stay in their table. The codes of staged data would say that they are discarded."""
     code = "column_not_permitted" if problem.code.startswith("staged_") else problem.code
-    return unwritable(code, ". ".join(filter(None, (problem.message, cure))), **problem.parameters)
+    return unwritable(code, problem.message, cure, **problem.parameters)
 
 
 class _WrittenRows(EngineRows):
     """The rows of a table, or of the child table at a path. Their columns are named as loaders name nested fields."""
 
     def __init__(self, engine: Engine, table: Name, path: str, rows: str = "") -> None:
-        super().__init__(engine, rows or engine.named(table), "written", f"the table {engine.named(table)}")
+        super().__init__(engine, rows or engine.named(table), "written", f"Table {engine.named(table)}")
         self.table, self.path = table, path
 
     def filled(self, names: Sequence[str]) -> list[str]:
@@ -301,18 +318,20 @@ def _column_cure(stored: Iterable[_WrittenRows], permitted: PermittedOutput) -> 
     places, statements = list[str](), list[str]()
     for rows in stored:
         if columns := rows.to_empty(permitted):
-            places.append(f"{rows.source} has {', '.join(map(repr, columns[:NAMED_MAX]))}")
+            places.append(f"{', '.join(map(repr, columns[:NAMED_MAX]))} in {rows.source}")
             statements.append(_emptying_statement(rows.engine, rows.table, columns))
-    cure = f"In all, {'; '.join(places)}. {_KEPT}, remove their values: {'; '.join(statements)}"
+    cure = (
+        f"Affected columns: {'; '.join(places)}. {_KEPT}, clear these columns with: {'; '.join(statements)}"
+    )
     return cure if places else ""
 
 
 def _why_hidden(engine: Engine, table: Name) -> str:
     """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
-    match = re.match(
-        r"it is a (view)|it has (row-level)", engine.obstacle(table) if engine.can_restrict else ""
-    )
-    return match[1] or match[2] if match else ""
+    obstacle = engine.obstacle(table) if engine.can_restrict else ""
+    if obstacle.startswith(IS_VIEW):
+        return "view"
+    return "row-level" if obstacle.startswith(HAS_ROW_SECURITY) else ""
 
 
 def _emptying_statement(engine: Engine, table: Name, columns: Collection[str]) -> str:

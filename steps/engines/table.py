@@ -8,7 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import parts_of, with_article
+from comity.protocol.writing.spelling import parts_of
 
 Name: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
@@ -49,15 +49,15 @@ class Table:
         parts = self.parts(str)
         if not 0 < len(parts) <= PARTS_MAX or not all(part and "\0" not in part for part in parts):
             raise ConfigError(
-                f"{self.name!r:.80} is not the name of a table: write it as in SQL, such as 'analytics.export', or give"
-                " its parts, such as ('analytics', 'Q3 final')"
+                f"Invalid table name {self.name!r:.80}. Write it as in SQL, such as 'analytics.export', or"
+                " pass a tuple of its parts, such as ('analytics', 'Q3 final')."
             )
         source = self.connection
         if source is None or (isinstance(source, str) and not all(map(str.isidentifier, source.split(".")))):
             # The text may hold a password.
             raise ConfigError(
-                f"the connection of {self} is neither the key of a resource, nor a connection, nor a function that"
-                " opens one"
+                f"The connection for {self} must be a resource key, a connection object, or a function that"
+                " opens a connection."
             )
 
     def __str__(self) -> str:
@@ -105,4 +105,4 @@ class Query:
     def __post_init__(self) -> None:
         sql = cast("object", self.sql)
         if not isinstance(sql, str):
-            raise ConfigError(f"a Query takes SQL as a string, and not {with_article(type(sql).__name__)}")
+            raise ConfigError(f"Query expects SQL as a string, got {type(sql).__name__}.")

@@ -65,8 +65,8 @@ def measure_caller(
 
 def _changed_after_loading(file: str) -> ConfigError:
     return ConfigError(
-        f"{file} was changed after this process had loaded it, so a record would name other code than runs:"
-        " start the process again, or reload the module"
+        f"{file} was modified after this process loaded it, so the recorded code would differ from the code"
+        " that is running. Restart the process, or reload the module."
     )
 
 

@@ -73,7 +73,7 @@ class DbtSources:
         try:
             self.name = str(self._read())
         except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as exc:
-            raise ConfigError(f"the dbt project in {root} cannot be measured: {exc}") from exc
+            raise ConfigError(f"Cannot hash the dbt project in {root}: {exc}") from exc
         self.entries = {PACKAGES: _LOCK} if _LOCK in self._shared.files else {}
         """The file of each model that has a table, by its name."""
         self._inlined = defaultdict[str, list[_Part]](list)
@@ -199,7 +199,7 @@ def _files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
     for kind, endings in _CODE.items():
         for top in map(str, project.get(f"{kind}-paths", ["analyses" if kind == "analysis" else f"{kind}s"])):
             if "{" in top:
-                raise ValueError(f"Jinja computes its {kind}-paths")
+                raise ValueError(f"{kind}-paths is computed with Jinja, which is not supported")
             for folder, _, names in sorted(os.walk(root / top)):
                 path, below = (Path(os.path.relpath(folder, base)) for base in (root, root / top))
                 for name in sorted(name for name in names if name[0] not in ".#~"):
@@ -232,8 +232,8 @@ def _yaml(path: Path) -> Any:
     try:
         yaml = import_module("yaml")
     except ImportError as exc:
-        raise ConfigError(f"{path} cannot be read without PyYAML: pip install pyyaml") from exc
+        raise ConfigError(f"Reading {path} requires PyYAML. Install it with: pip install pyyaml") from exc
     try:
         return yaml.load(path.read_bytes(), getattr(yaml, "CSafeLoader", yaml.SafeLoader)) or {}
     except yaml.YAMLError as exc:
-        raise ValueError(f"{path} is not YAML: {exc}") from exc
+        raise ValueError(f"{path} is not valid YAML: {exc}") from exc

@@ -58,8 +58,8 @@ def device_of(text: str, certificate: str = "") -> Device:
     if kind in ("nitro", "snp_vtpm") and place:
         return Program("nitro" if kind == "nitro" else "snp_vtpm", place)
     raise ConfigError(
-        f"COMITY_ATTESTER is {text!r}, which names no device. Set it to tpm2, snp or tdx, each with an optional "
-        ":PATH, or to nitro:PROGRAM, snp_vtpm:PROGRAM, snp:PROGRAM or tdx:PROGRAM."
+        f"Invalid COMITY_ATTESTER value {text!r}. Set it to tpm2, snp, or tdx (each with an optional :PATH),"
+        " or to nitro:PROGRAM, snp_vtpm:PROGRAM, snp:PROGRAM, or tdx:PROGRAM."
     )
 
 
@@ -83,9 +83,10 @@ class KernelReports:
                     entry.rmdir()
         except OSError as error:
             raise ConfigError(
-                f"Linux gave no report in {self.folder}: {error.strerror}. COMITY_ATTESTER={self.kind} needs a "
-                f"confidential machine with Linux 6.7 or later, the module {PROVIDERS[self.kind]}, a mounted "
-                f"configfs, and root. Another user needs a privileged program: COMITY_ATTESTER={self.kind}:PROGRAM."
+                f"Cannot get an attestation report from {self.folder}: {error.strerror}."
+                f" COMITY_ATTESTER={self.kind} requires a confidential VM with Linux 6.7 or later, the"
+                f" {PROVIDERS[self.kind]} module, a mounted configfs, and root privileges. To run as another"
+                f" user, specify a privileged helper program with COMITY_ATTESTER={self.kind}:PROGRAM."
             ) from error
         logged = replace(quoted, event_log=_event_log()) if self.kind == "tdx" else quoted
         return _bounded(logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder)
@@ -93,7 +94,7 @@ class KernelReports:
     def _request_report(self, entry: Path, nonce: bytes) -> Quoted:
         provider = _read(entry / "provider").decode(errors="replace").strip()
         if provider != PROVIDERS[self.kind]:
-            raise OSError(errno.ENODEV, f"its provider is {provider[:40]!r}")
+            raise OSError(errno.ENODEV, f"unexpected provider {provider[:40]!r}")
         # Below an SVSM, a guest may ask only for its own level or a higher one.
         floor = _read(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
         if floor != b"0":
@@ -102,7 +103,10 @@ class KernelReports:
         report = _read(entry / "outblob")
         table = _read(entry / "auxblob") if self.kind == "snp" and (entry / "auxblob").exists() else b""
         if _read(entry / "generation").strip() != (b"1" if floor == b"0" else b"2"):
-            raise ConfigError(f"Another process wrote to {entry} during the report. Stop that process.")
+            raise ConfigError(
+                f"Another process wrote to {entry} while the attestation report was being generated. Stop"
+                " that process."
+            )
         return Quoted(report=report, certificates=_certificates(table))
 
 
@@ -152,10 +156,11 @@ class Program:
         try:
             return _bounded(Quoted(report=self._run(nonce)), self.program)
         except (OSError, subprocess.TimeoutExpired) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it did not end in time"
+            reason = error.strerror if isinstance(error, OSError) else "it timed out"
             raise ConfigError(
-                f"The program {self.program} of COMITY_ATTESTER gave no evidence: {reason}. It has to take the "
-                f"nonce in hex as its one argument, print the evidence, and exit with 0 within {PROGRAM_S:g} s."
+                f"The COMITY_ATTESTER program {self.program} returned no evidence: {reason}. The program"
+                " must accept the hex-encoded nonce as its only argument, print the evidence, and exit with"
+                f" status 0 within {PROGRAM_S:g} s."
             ) from error
 
     def _run(self, nonce: bytes) -> bytes:
@@ -167,7 +172,7 @@ class Program:
                     if len(printed := printed + more) > QUOTED_BYTES_MAX:
                         return printed
                 if status := child.wait(deadline - time.monotonic()):
-                    raise OSError(errno.EIO, f"it exited with {status}")
+                    raise OSError(errno.EIO, f"it exited with status {status}")
                 return printed
             finally:
                 if child.returncode is None:
@@ -176,8 +181,8 @@ class Program:
 
 def _bounded(quoted: Quoted, source: Path | str) -> Quoted:
     if not quoted.report or len(encode(quoted)) > QUOTED_BYTES_MAX:
-        problem = f"has more than {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
+        problem = f"exceeds {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
         raise ConfigError(
-            f"The evidence from {source} {problem}. Check that COMITY_ATTESTER names the right source."
+            f"The evidence from {source} {problem}. Check that COMITY_ATTESTER points to the right source."
         )
     return quoted

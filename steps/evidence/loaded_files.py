@@ -75,9 +75,11 @@ def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None
     """Raise `UnwritableError` unless the measured code is the code that will run or, with `loaded`, that has run."""
     try:
         if changed := code.changed(ran=loaded is not None):
-            raise ConfigError(f"{changed} was changed after the definitions were loaded from {code.root}")
+            raise ConfigError(f"{changed} was modified after the definitions were loaded from {code.root}.")
         if loaded is not None and (changed := loaded.changed()):
-            raise ConfigError(f"{changed}, which the process has loaded, was changed during the work")
+            raise ConfigError(
+                f"{changed}, which this process had loaded, was modified while the step was running."
+            )
     except ConfigError as exc:
         raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
 
@@ -116,7 +118,7 @@ def with_own_modules(code: CodeMeasurement, loaded: Iterable[str], cells: list[s
             files |= new
             new = {file for path in new if path.endswith(".py") for file in _imported_by(path)} - files
     except OSError as exc:
-        raise ConfigError(f"the code that {code.root} imports cannot be measured: {exc}") from exc
+        raise ConfigError(f"Cannot hash the code imported by {code.root}: {exc}") from exc
     return code.with_outside(files - inside) if files != inside else code
 
 

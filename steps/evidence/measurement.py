@@ -211,7 +211,7 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
             one code location has.
     """
     if not root.is_dir():
-        raise ConfigError(f"code_root {root} is not a directory")
+        raise ConfigError(f"code_root {root} is not a directory.")
     loaded = _loaded(root, main)
     files = code_files(root, loaded)
     loaded = loaded.intersection(files)
@@ -256,17 +256,22 @@ def hashed_files(
             # The size is known before the file is read, because a folder of code may hold large data files.
             size += path.stat().st_size
             if len(listed) >= FILES_MAX or size > BYTES_MAX:
-                limits = f"{FILES_MAX} files or {BYTES_MAX} bytes of them"
-                raise ConfigError(f"{what} has more than {limits}, at {path}: {advice}")
+                limits = f"{FILES_MAX} files or {BYTES_MAX} bytes"
+                raise ConfigError(
+                    f"Cannot hash {what}, because it exceeds the limit of {limits} (reached at {path})."
+                    f" {advice}"
+                )
             if not name.isprintable():
-                raise ConfigError(f"{what} holds a file whose name is not printable: {name!r}")
+                raise ConfigError(
+                    f"Cannot hash {what}, because a file name contains non-printable characters: {name!r}"
+                )
             if words is None:
                 listed[name] = file_digest(str(path))
             else:
                 listed[name], own_words = _digest_and_words(str(path))
                 words |= own_words
     except OSError as exc:
-        raise ConfigError(f"{what} cannot be measured: {exc}") from exc
+        raise ConfigError(f"Cannot hash {what}: {exc}") from exc
     return [[name, listed[name]] for name in sorted(listed)]
 
 
@@ -292,10 +297,12 @@ def measure_distributions(
                 if entry.name.endswith(".dist-info") and entry.is_dir():
                     recorded.add(_distribution(Path(entry.path), installed))
                     if len(recorded) > DISTRIBUTIONS_MAX:
-                        raise ConfigError(f"more than {DISTRIBUTIONS_MAX} distributions on the import path")
+                        raise ConfigError(
+                            f"The import path exceeds the limit of {DISTRIBUTIONS_MAX} installed packages."
+                        )
             edited.update(installed.edited())
     except OSError as exc:
-        raise ConfigError(f"the installed distributions cannot be measured: {exc}") from exc
+        raise ConfigError(f"Cannot hash the installed packages: {exc}") from exc
     listed: list[list[str | bytes]] = [list(row) for row in sorted(recorded | edited)]
     return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(recorded))
 
@@ -424,7 +431,8 @@ def _image_digest() -> str:
     match = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
     if named and match is None:
         raise ConfigError(
-            f"{IMAGE_VARIABLE} has to end with the digest of the image: NAME@sha256:HEX. A tag can move"
+            f"{IMAGE_VARIABLE} must end with the image digest, as in NAME@sha256:HEX. A tag is not enough,"
+            " because it can be moved to another image."
         )
     return match[1] if match is not None else ""
 
@@ -488,7 +496,7 @@ def _hash_mentioned_files(
 
 
 def _hashed(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
-    advice = "name the package that holds the definitions: govern(defs, code_root=...)"
+    advice = "Specify the package that contains the definitions with govern(defs, code_root=...)."
     rows: Any = hashed_files(paths, root, f"the code location {root}", advice, words)
     return dict(rows)
 
@@ -527,7 +535,7 @@ def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes
     """
     size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:
-        raise ConfigError(f"{record} has {size} bytes where at most {RECORD_BYTES_MAX} are allowed")
+        raise ConfigError(f"{record} is {size} bytes, which exceeds the limit of {RECORD_BYTES_MAX} bytes.")
     metadata = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
     left_out = ("..", "/", f"{info_name}/")
     rows: list[str] = []

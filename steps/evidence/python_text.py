@@ -89,7 +89,7 @@ class Text:
 def text_of(path: str) -> Text:
     """Raises: OSError: the file cannot be read, or is too large."""
     if Path(path).stat().st_size > FILE_BYTES_MAX:
-        raise OSError(f"{path} has more than {FILE_BYTES_MAX:,} bytes")
+        raise OSError(f"{path} exceeds {FILE_BYTES_MAX:,} bytes")
     data = Path(path).read_bytes().replace(b"\r\n", b"\n")
     text, whole = Text(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
     if not path.endswith(".py"):

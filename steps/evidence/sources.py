@@ -91,12 +91,13 @@ class Code:
         if path not in self._texts:
             if len(self._texts) >= FILES_MAX or not path.isprintable():
                 raise ConfigError(
-                    f"the code around {self.entry} has too many files, or an odd name: {path!r}"
+                    f"The source code for {self.entry} includes too many files, or a file name with"
+                    f" non-printable characters: {path!r}"
                 )
             try:
                 self._texts[path] = text_of(path)
             except OSError as exc:
-                raise ConfigError(f"the code around {self.entry} cannot be read: {exc}") from exc
+                raise ConfigError(f"Cannot read the source code for {self.entry}: {exc}") from exc
         return self._texts[path]
 
     def own(self, roots: Iterable[str]) -> set[str]:

@@ -21,6 +21,7 @@ from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
 from comity.steps.evidence.python_text import Text, strings_in, text_of
 from comity.steps.evidence.sources import Code
+from comity.steps.tables.formats import as_sentence
 
 _TEST: Final = re.compile(r"(?:^|/)(?:test_\w+|\w+_test|conftest)\.py$")
 _DECLARED: Final = re.compile(
@@ -68,7 +69,7 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
         makers = list(_candidates(checkout.resolve(), hinted))
         candidates = [maker for maker in makers if not hinted or hinted & maker.files]
     except OSError as exc:
-        raise ConfigError(f"the code in {checkout} cannot be read: {exc}") from exc
+        raise ConfigError(f"Cannot read the code in {checkout}: {exc}") from exc
     sources, faults = dict[bytes, CheckoutSource](), list[str]()
     in_dbt = list(_models(checkout.resolve(), makers, faults))
     hinted_paths = {os.path.relpath(file, checkout.resolve()) for file in hinted}
@@ -78,9 +79,13 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
         chosen = _makers_of(others, pattern) or (others if hinted else [])
         if not chosen and not matching:
             raise ConfigError(
-                f"no governed code in {', '.join(map(str, files or [checkout]))} makes {pattern}. Check the name and"
-                " the folder. If the code computes the name, give its file with --file. For `comity exec`, give the"
-                " intent file with --file, and --command" + "".join(f". Also, {fault}" for fault in faults)
+                (
+                    f"Found no governed code in {', '.join(map(str, files or [checkout]))} that"
+                    f" produces {pattern}. Check the asset name and the directory. If the asset name is"
+                    " computed at runtime, specify the file that defines it with --file. For `comity exec`,"
+                    " pass the intent file with --file, together with --command."
+                )
+                + "".join(f" {as_sentence(fault)}" for fault in faults)
             )
         for candidate in chosen:
             entry = os.path.relpath(candidate.file, checkout.resolve())

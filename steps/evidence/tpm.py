@@ -40,9 +40,9 @@ NO_SUCH_HANDLE: Final = 0x18B
 FULL: Final = {0x902: 0x80000000, 0x903: 0x02000000}
 """The codes for no space for a key or for a session, each with the first handle of that kind."""
 ADVICE: Final = {
-    0x100: "Start the TPM first; swtpm needs `--flags not-need-init,startup-clear`.",
+    0x100: "Start the TPM first. For swtpm, use `--flags not-need-init,startup-clear`.",
     0x185: "Enable the endorsement hierarchy in the machine's firmware.",
-    0x9A2: "Remove the password of the endorsement hierarchy with `tpm2_changeauth -c e`.",
+    0x9A2: "Clear the endorsement hierarchy's password with `tpm2_changeauth -c e`.",
 }
 
 ATTESTATION_KEY: Final = bytes.fromhex("0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000")
@@ -83,9 +83,9 @@ class RefusedError(ConfigError):
     """The TPM answered a command with an error code."""
 
     def __init__(self, path: Path, command: int, code: int) -> None:
-        advice = ADVICE.get(code, f"`tpm2_rc_decode {code:#x}` explains the code.")
+        advice = ADVICE.get(code, f"To decode it, run `tpm2_rc_decode {code:#x}`.")
         name = next((known.name for known in Command if known == command), hex(command))
-        super().__init__(f"The TPM at {path} refused {name} with the code {code:#x}. {advice}")
+        super().__init__(f"The TPM at {path} rejected {name} with error code {code:#x}. {advice}")
         self.code = code
 
 
@@ -103,7 +103,7 @@ def read_by(deadline: float, descriptor: int, size: int) -> bytes:
     waiting = select.poll()
     waiting.register(descriptor, select.POLLIN)
     if not waiting.poll(max(0.0, deadline - time.monotonic()) * 1000):
-        raise TimeoutError(errno.ETIMEDOUT, "no answer in time")
+        raise TimeoutError(errno.ETIMEDOUT, "timed out waiting for a response")
     return os.read(descriptor, size)
 
 
@@ -118,10 +118,10 @@ class Connection:
 
     def exchange(self, request: bytes, deadline: float) -> bytes:
         if self.waiting:
-            raise OSError(errno.EIO, "an earlier command has no answer")
+            raise OSError(errno.EIO, "an earlier command is still waiting for a response")
         self.waiting = True
         os.write(self.descriptor, request)
-        answer, malformed = b"", OSError(errno.EPROTO, "the answer is not that of a TPM 2.0")
+        answer, malformed = b"", OSError(errno.EPROTO, "the response is not a valid TPM 2.0 response")
         while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
             if size > MESSAGE_BYTES_MAX:
                 raise malformed
@@ -226,9 +226,7 @@ class Connection:
             listed = self.call(Command.PCR_Read, (), _selection(some))[18:]
             values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
         if len(values) != 32 * len(PCRS):
-            raise ConfigError(
-                f"The TPM at {self.path} has no SHA-256 registers. Enable them in the firmware."
-            )
+            raise ConfigError(f"The TPM at {self.path} has no SHA-256 PCR bank. Enable it in the firmware.")
         return values
 
 
@@ -263,10 +261,11 @@ def connected(path: Path) -> Generator[Connection]:
         with connection.loaded:
             yield connection
     except (OSError, struct.error) as error:
-        reason = error.strerror if isinstance(error, OSError) else "its answer is cut short"
+        reason = error.strerror if isinstance(error, OSError) else "its response was truncated"
         raise ConfigError(
-            f"The TPM at {path} cannot be used: {reason}. Name a TPM 2.0 device or the socket of a running swtpm "
-            "in COMITY_ATTESTER=tpm2:PATH. This user needs read and write access, usually by the group `tss`."
+            f"Cannot use the TPM at {path}: {reason}. Set COMITY_ATTESTER=tpm2:PATH to a TPM 2.0 device or"
+            " to the socket of a running swtpm. The current user needs read and write access to it, usually"
+            " through the `tss` group."
         ) from error
 
 
@@ -278,13 +277,13 @@ def _read_certificate(file: Path) -> tuple[int, bytes]:
         if block := re.search(rb"-----BEGIN CERTIFICATE-----([^-]+)", data.replace(b"\0", b"")):
             data = base64.b64decode(block[1])
     except (OSError, ValueError) as error:
-        raise ConfigError(f"COMITY_TPM_CERTIFICATE={file} cannot be read: {error}") from error
+        raise ConfigError(f"Cannot read COMITY_TPM_CERTIFICATE={file}: {error}") from error
     # The key's algorithm with its parameters: rsaEncryption, or the curve P-256.
     for index, algorithm in ((LOW_RSA, "06092a864886f70d010101"), (LOW_ECC, "06082a8648ce3d030107")):
         if data.startswith(b"\x30\x82") and bytes.fromhex(algorithm) in data:
             return index, data[: 4 + int.from_bytes(data[2:4])]
     raise ConfigError(
-        f"COMITY_TPM_CERTIFICATE={file} is not a certificate of an RSA or P-256 key, in DER or PEM."
+        f"COMITY_TPM_CERTIFICATE={file} must be a DER or PEM certificate for an RSA or P-256 key."
     )
 
 
@@ -329,6 +328,6 @@ class Tpm:
                         secrets=tuple(secret for secret in opened if secret is not None)[:MEMBERS_MAX],
                     )
         raise ConfigError(
-            f"The registers of the TPM at {self.path} changed during each of {QUOTES_MAX} quotes. "
-            "Stop the program that extends them, or try again later."
+            f"The PCRs of the TPM at {self.path} changed during all {QUOTES_MAX} attempts to get a quote."
+            " Stop the program that is extending them, or try again later."
         )

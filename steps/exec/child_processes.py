@@ -86,9 +86,7 @@ def run_command(
             return CommandExit(SIGNALLED - status if status < 0 else status)
         left = _remain_after(is_left, signals, _UNSAID_S)
         if left and not signals.late:
-            say(
-                f"processes that the command started are still running: waiting for them, {LEFT_WAIT_S:g} s at most"
-            )
+            say(f"waiting up to {LEFT_WAIT_S:g} s for the command's child processes to exit")
             left = _remain_after(is_left, signals, LEFT_WAIT_S)
         return CommandExit(0, left)
 

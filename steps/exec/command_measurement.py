@@ -42,14 +42,16 @@ def program_of(command: Sequence[str]) -> Path:
     """The file that a command starts. Raises `ConfigError` if there is none."""
     program = shutil.which(command[0])
     if program is None:
-        raise ConfigError(f"{command[0]}: there is no such program, or it may not be run")
+        raise ConfigError(f"{command[0]}: Command not found or not executable.")
     return Path(program)
 
 
 def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
     """Measure a command and the files and folders that are named as its code. Raises as `hashed_files`."""
     paths = (path for name in names for path in _files(folder / name))
-    listed = hashed_files(paths, folder, f"the code ({', '.join(names)})", "name the files that are code")
+    listed = hashed_files(
+        paths, folder, f"the code ({', '.join(names)})", "List only source files in `code`."
+    )
     words = [word.encode("utf-8", "surrogateescape") for word in command]
     digest = sha256(encode({"domain": PROCESS_DOMAIN, "command": words, "files": listed})).hex()
     context = None
@@ -65,7 +67,7 @@ def command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -
         paths = (path for name in names for path in _files(folder / name))
         files = {os.path.relpath(path, folder): text_digest(path) for path in paths}
     except OSError as exc:
-        raise ConfigError(f"the code ({', '.join(names)}) cannot be measured: {exc}") from exc
+        raise ConfigError(f"Cannot hash the code ({', '.join(names)}): {exc}") from exc
     return [{"(command)": words.hex()}, files]
 
 
@@ -75,7 +77,7 @@ def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, st
     scripts = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
     code = {os.path.realpath(folder / name) for name in source[1]}
     if not code or (scripts and code.isdisjoint(map(os.path.realpath, scripts))):
-        return f"`code` in the intent file does not name {scripts[0] if scripts else 'any file'}"
+        return f"`code` in the intent file does not list {scripts[0] if scripts else 'any files'}"
     return ""
 
 
@@ -84,9 +86,9 @@ def reviewed_source(intent_file: Path, command: Sequence[str]) -> list[dict[str,
     try:
         names = msgspec.convert(tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str])
     except (OSError, ValueError) as exc:
-        raise ConfigError(f"{intent_file} is not an intent file: {exc}") from exc
+        raise ConfigError(f"{intent_file} is not a valid intent file: {exc}") from exc
     if not names:
-        raise ConfigError(f"{intent_file} names no code to review: list the files of the command in `code`")
+        raise ConfigError(f"{intent_file} lists no code to review. Add the command's source files to `code`.")
     return command_source(command, intent_file.resolve().parent, names)
 
 
@@ -107,7 +109,7 @@ def _files(path: Path) -> Iterator[Path]:
         yield path
         return
     if not path.is_dir():
-        raise ConfigError(f"{path}: there is no such file of the code")
+        raise ConfigError(f"{path} is listed in `code`, but there is no such file or directory.")
     for folder, folders, files in os.walk(path):
         folders[:] = [name for name in folders if not name.startswith(".") and name != "__pycache__"]
         yield from (Path(folder, name) for name in files if Path(folder, name).is_file())

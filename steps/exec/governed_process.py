@@ -63,7 +63,7 @@ from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.port import FileError, FileMissingError, MeasuredVersion, Slot, WrittenFile
 from comity.steps.storage.samples_and_previews import kept_in
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import FileFormatError, UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import RestrictedTable
@@ -152,7 +152,7 @@ class _CommandCourse(Course):
                     has_packages = self.measured.context is not None
                     self._is_same = not has_packages or measure_distributions(sys.path) == own_distributions()
         if not self._is_same:
-            message = "files of the code were changed while it ran, or its packages"
+            message = "The command's source files or installed packages changed while it was running."
             raise UnwritableError(TermForm("context_drifted", message=message))
 
 
@@ -180,7 +180,7 @@ class _Process:
             form = replace(form, sources=SourcesForm(measured.source, lists))
         answer = decided(self.client, form, plan.wait_s, self._say_waiting, Path(plan.folder))
         if lacking and any(need.code == "code_review" for need in answer.needs):
-            self.say(f"no review can count for this command, because {lacking}")
+            self.say(f"no code review can apply to this command, because {lacking}")
         report = self._report(answer)
         if answer.outcome not in GOES_AHEAD:
             return report
@@ -314,8 +314,8 @@ class _Process:
         )
 
     def _say_waiting(self, answer: StepAnswer, needs: str, _left_s: float) -> None:
-        needs = needs if answer.outcome == "defer" else "a reachable quorum"
-        self.say(f"intent {answer.intent[:16]} waits for {needs}")
+        needs = needs if answer.outcome == "defer" else "a quorum of members to become reachable"
+        self.say(f"intent {answer.intent[:16]} is waiting for {needs}")
 
     def _all_permitted(self, course: Course) -> dict[str, PermittedOutput]:
         """Each output's permitted part, by its name in the plan. Raises if any is excluded or unenforceable."""
@@ -344,7 +344,7 @@ class _Process:
             elif (plain := read_whole(store.file)) is not None:
                 file = FormattedFile(plain, store.form)
             else:
-                raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
+                raise FileMissingError(f"The input file {store.file} does not exist.")
             path = prepare_file(folder(file.opened is not None), "inputs", name, store.file, file.plain)
             if course.has_permit and course.comparison().has_classes:
                 course.note_loaded(planned.asset, _table_in(path), name)
@@ -447,15 +447,15 @@ class _Output:
     def _require_finished(self) -> None:
         if self.left:
             raise FileError(
-                f"{self.planned.asset} may be unfinished: processes that the command has started outlast it; have the"
-                " command wait for them"
+                f"{self.planned.asset} may be incomplete, because processes started by the command are still"
+                " running. Make the command wait for them before it exits."
             )
 
     def _not_written(self, asset: str) -> TermForm:
         """The cause if the command wrote no output. It also helps if the command writes to `file` directly."""
         message = (
-            f"the command wrote no {asset}: it is to write to the path in the environment variable"
-            f" {_variable_of(self.name)}, from where it is put in place as {self.store.file}"
+            f"The command did not write {asset}. It must write to the path in the environment variable"
+            f" {_variable_of(self.name)}, and Comity then moves the file to {self.store.file}."
         )
         return TermForm("file_missing", {"asset": asset}, message=message)
 
@@ -472,9 +472,9 @@ class _WrittenOutput(StagedOutput):
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         problem = super().prepare(version, table).prepared.beyond
-        if problem is not None and self._output.planned.format == "csv" and "`" in str(problem):
-            where = f"Settings belong below [outputs.{self._output.name}] in the intent file"
-            cause = replace(problem.cause, message=f"{problem}. {where}")
+        if isinstance(problem, FileFormatError) and problem.setting and self._output.planned.format == "csv":
+            where = f"Specify these settings under [outputs.{self._output.name}] in the intent file."
+            cause = replace(problem.cause, message=f"{problem} {where}")
             version.prepared = replace(version.prepared, beyond=UnwritableError(cause))
         return version
 
@@ -501,26 +501,29 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
     sentences: list[str] = []
     if unlisted and permitted.export is not None:
         sentences.append(
-            f"{_dropped_columns_text(unlisted)}: not listed in `keep`. Run {permitted.export.review_for(unlisted)}"
+            f"{_dropped_columns_text(unlisted)} (not in the `keep` allowlist). To review, run"
+            f" {permitted.export.review_for(unlisted)}"
         )
     if undeclared:
         sentences.append(
-            f"{_dropped_columns_text(undeclared)}: not listed in `columns` of the output in the intent file"
+            f"{_dropped_columns_text(undeclared)} (not listed in the output's `columns` in the intent file)"
         )
     if others and permitted.all_columns:
-        sentences.append(f"{_dropped_columns_text(others)}: not listed in `columns` of {asset} in the policy")
+        sentences.append(
+            f"{_dropped_columns_text(others)} (not listed in `columns` in the policy entry for {asset})"
+        )
     elif others:
         sentences.append(
-            f"{_dropped_columns_text(others)}: not included in the permit."
-            f" `comity why {asset_word(asset)}` names the rule"
+            f"{_dropped_columns_text(others)} (not allowed by the permit). To see the rule, run `comity why"
+            f" {asset_word(asset)}`"
         )
     sentences += [
-        f"{'1 row is' if part.rows == 1 else f'{part.rows} rows are'} left out: the permit asks for {part.obligation}"
-        f" of {part.column!r}"
+        f"filtered out {'1 row' if part.rows == 1 else f'{part.rows} rows'}, because the permit requires"
+        f" {part.obligation} on {part.column!r}"
         for part in kept.withheld
     ]
     return sentences + [
-        f"values of {change.column!r} are replaced: the permit asks for {change.code}"
+        f"replaced the values in {change.column!r}, because the permit requires {change.code}"
         for change in changes_of_columns(kept.table.schema.names, permitted)
         if change.code not in CONDITIONS
     ]
@@ -528,7 +531,7 @@ def _change_sentences(kept: RestrictedTable, permitted: PermittedOutput, planned
 
 def _dropped_columns_text(names: list[str]) -> str:
     listed = ", ".join(map(repr, names))
-    return f"the column {listed} is left out" if len(names) == 1 else f"the columns {listed} are left out"
+    return f"dropped column {listed}" if len(names) == 1 else f"dropped columns {listed}"
 
 
 def _variable_of(name: str) -> str:

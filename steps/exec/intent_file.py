@@ -35,18 +35,18 @@ COMMAND_LINE: Final = frozenset({"home", "folder", "run", "command", "ticket", "
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
 _WANTED: Final = {
-    "asset": "the name of an asset, e.g. released, or clinic-north.example/released",
-    "code": f"a list of at most {FILES_MAX} paths of files",
-    "columns": f"a list of at most {COLUMNS_MAX} names",
+    "asset": "an asset name, such as released or clinic-north.example/released",
+    "code": f"a list of at most {FILES_MAX} file paths",
+    "columns": f"a list of at most {COLUMNS_MAX} column names",
     "decimal": '"," or "."',
     "encoding": 'the name of a text encoding, such as "cp1252"',
     "external_effect": "true or false",
-    "file": "the path of a file",
-    "format": '"parquet", "csv" or "file"',
-    "header": "the number of a line, from 1",
-    "inputs": f"at most {FILES_MAX} tables, each begun with [inputs.NAME]",
-    "outputs": f"1 to {FILES_MAX} tables, each begun with [outputs.NAME]",
-    "separator": 'one character, such as ";"',
+    "file": "a file path",
+    "format": '"parquet", "csv", or "file"',
+    "header": "a line number, starting at 1",
+    "inputs": f"a set of at most {FILES_MAX} [inputs.NAME] tables",
+    "outputs": f"a set of 1 to {FILES_MAX} [outputs.NAME] tables",
+    "separator": 'a single character, such as ";"',
     "step": f"a name of 1 to {TEXT_MAX} characters",
     "units": "true or false",
     "versions": f"an integer from 0 to {VERSIONS_MAX}",
@@ -197,8 +197,8 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
             if not _NAME.fullmatch(name):
                 raise document.error(
                     (kind, name),
-                    "the name of an input or output has lower-case letters, digits and _, because it becomes part of an"
-                    " environment variable",
+                    "input and output names may contain only lowercase letters, digits, and underscores,"
+                    " because they are used in environment variable names",
                 )
             local_path(document.place((kind, name, "file")), entry.file)
     for name, output in plan.outputs.items():
@@ -206,7 +206,8 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
         require_room(plan.path(output.file))
         if output.format == "file" and (not output.media_type or output.columns is not None):
             raise document.error(
-                ("outputs", name), "an output of the format `file` needs a media_type, and has no columns"
+                ("outputs", name),
+                'an output with `format = "file"` requires `media_type` and cannot specify `columns`',
             )
         _require_csv_settings(output, document, name)
     for name, read in plan.inputs.items():
@@ -216,9 +217,9 @@ def read_plan(document: TomlDocument) -> ProcessPlan:
     _require_places_of_their_own(plan, document)
     slots = {(output.asset, output.partition) for output in plan.outputs.values()}
     if len(slots) != len(plan.outputs):
-        raise document.error(("outputs",), "two outputs are the same partition of the same asset")
+        raise document.error(("outputs",), "two outputs refer to the same partition of the same asset")
     if any("\0" in word for word in plan.command):
-        raise ConfigError("the command holds a zero byte")
+        raise ConfigError("The command contains a null byte.")
     return plan
 
 
@@ -229,7 +230,8 @@ def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: s
         raise document.error(("outputs", name), str(exc)) from exc
     if has_settings and output.format != "csv":
         raise document.error(
-            ("outputs", name), 'separator, encoding, decimal, header and units are for `format = "csv"`'
+            ("outputs", name),
+            '`separator`, `encoding`, `decimal`, `header`, and `units` apply only to `format = "csv"`',
         )
 
 
@@ -243,12 +245,15 @@ def _require_places_of_their_own(plan: ProcessPlan, document: TomlDocument) -> N
     for name, output in plan.outputs.items():
         places, slot = _places(plan.path(output.file)), (output.asset, output.partition)
         if not places.isdisjoint(taken):
-            raise document.error(("outputs", name, "file"), "another output is this file, too")
+            raise document.error(("outputs", name, "file"), "another output already writes to this file")
         if any(read.get(place, {slot}) != {slot} for place in places):
-            raise document.error(("outputs", name, "file"), "another asset is read from this file")
+            raise document.error(
+                ("outputs", name, "file"), "this file is also used as the input for a different asset"
+            )
         if output.file.endswith(SIDECAR_ENDING):
             raise document.error(
-                ("outputs", name, "file"), f"{SIDECAR_ENDING} is the ending of files with records only"
+                ("outputs", name, "file"),
+                f"the {SIDECAR_ENDING} extension is reserved for Comity's sidecar files",
             )
         taken |= places
 
@@ -261,6 +266,6 @@ def _places(path: Path) -> set[Path]:
 
 def _require_file_name(path: Path, where: str) -> None:
     if not str(path).isprintable() or path.name in ("", ".", ".."):
-        raise ConfigError(f"{where}: no name of a file")
+        raise ConfigError(f"{where}: invalid file name")
     if len(path.name.encode()) > NAME_IN_DIRECTORY_MAX:
-        raise ConfigError(f"{where}: the name of the file is longer than {NAME_IN_DIRECTORY_MAX} bytes")
+        raise ConfigError(f"{where}: the file name exceeds {NAME_IN_DIRECTORY_MAX} bytes")

@@ -42,7 +42,7 @@ def prepare_file(
             path.write_bytes(read.data)
             path.chmod(_READ_ONLY)
     except OSError as exc:
-        raise FileError(f"{path} cannot be written: {exc.strerror or exc}") from exc
+        raise FileError(f"Cannot write {path}: {exc.strerror or exc}") from exc
     return path
 
 
@@ -65,7 +65,7 @@ def work_folder(near: Path | None) -> Generator[Path]:
         path.mkdir(PRIVATE.folder)
         lock = WriterLock(path / _LOCK)
     except OSError as exc:
-        raise FileError(f"{path} cannot be made: {exc.strerror}") from exc
+        raise FileError(f"Cannot create {path}: {exc.strerror}") from exc
     try:
         yield path
     finally:

@@ -32,8 +32,8 @@ def delta_library() -> Any:
     library: Any = import_module("deltalake")
     if tuple(map(int, re.findall(r"\d+", library.__version__)[:3])) < VERSION_MIN:
         least = ".".join(map(str, VERSION_MIN))
-        problem = f"deltalake {library.__version__} is installed, and Comity needs {least} or later"
-        raise unwritable("config_wrong", f"{problem}: pip install 'deltalake>={least}'")
+        problem = f"Comity requires deltalake {least} or later, but {library.__version__} is installed."
+        raise unwritable("config_wrong", f"{problem} Upgrade it with `pip install 'deltalake>={least}'`.")
     return library
 
 

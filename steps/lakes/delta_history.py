@@ -25,7 +25,9 @@ class DeltaHistory(History):
     def __init__(self, uri: str) -> None:
         library, handler = delta_library(), import_module("deltalake.fs").DeltaStorageHandler
         if not library.DeltaTable.is_deltatable(uri):
-            raise ConfigError(f"{uri} is not a Delta table. For Iceberg, give NAMESPACE.TABLE and --catalog")
+            raise ConfigError(
+                f"{uri} is not a Delta table. For an Iceberg table, specify NAMESPACE.TABLE and --catalog."
+            )
         self._table = library.DeltaTable(uri)
         self._store = store_of(self._table)
         super().__init__(Delta(self._table, None, {}), import_module("pyarrow.fs").PyFileSystem(self._store))

@@ -61,7 +61,12 @@ def _require_within(column: FileColumn, permitted: PermittedOutput) -> None:
     if not len(values):
         return
     if column.origin == "unnamed":
-        raise unwritable(NOT_ENFORCEABLE, "a file has a dropped column whose name the log no longer tells")
+        raise unwritable(
+            NOT_ENFORCEABLE,
+            "A data file contains a dropped column whose name is no longer in the table's log.",
+        )
     table = pa.table({column.name: values})
-    require_within(Result([column.name], lambda _: [table], "added_to", any_case, what="a file"), permitted)
+    require_within(
+        Result([column.name], lambda _: [table], "added_to", any_case, what="A data file"), permitted
+    )
     require_flat(nested_columns(table.schema), permitted)

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.port import Lake
 from comity.steps.storage.exchange.object_versions import versions_in
+from comity.steps.tables.formats import pluralize
 
 Progress: TypeAlias = Callable[[str, int, int], object]
 
@@ -61,7 +62,8 @@ class History(ABC):
         logs = [log for log in map(_LOG.fullmatch, listed) if log is not None]
         if len({log[2].partition("/")[0] for log in logs if not log[1]}) > 1:
             raise ConfigError(
-                f"Delta and Iceberg share the folder of {lake.name}: prune it with its own engine"
+                f"The directory of {lake.name} contains both Delta and Iceberg metadata. Prune the table"
+                " with the engine that writes it."
             )
         nested = tuple({log[1] for log in logs if log[1]})
         self.apart.update(nested)
@@ -92,13 +94,14 @@ class History(ABC):
         unlisted = sorted(self.needed().difference(self.modified))
         if lost := list(filter(self.lake.lacks, unlisted)):
             raise ConfigError(
-                f"{self.lake.name} has lost current files: {_some(lost)}. Nothing was deleted or searched."
-                " Restore the files, or write the table again"
+                f"Some current files of {self.lake.name} are missing: {_some(lost)}. Nothing was deleted or"
+                " scanned. Restore the files, or rewrite the table."
             )
         if unlisted:
             raise ConfigError(
-                f"{self.lake.name} has current files that lie outside of its folder, or that the listing spells"
-                f" differently: {_some(unlisted)}. Nothing was deleted or searched. Prune it with its own engine"
+                f"Some current files of {self.lake.name} are outside its directory, or appear under a"
+                f" different name in the directory listing: {_some(unlisted)}. Nothing was deleted or"
+                " scanned. Prune the table with the engine that writes it."
             )
         # Another table may spell a file differently, too.
         users = {self._loosely(name): user for name, user in self.shared.items()}
@@ -137,11 +140,11 @@ class History(ABC):
     def elsewhere(self) -> list[str]:
         """The further places that may keep the table's old values, in words. Comity searches none of them."""
         folders = (self.name_of(f"{folder.rstrip('/')}/_") for folder in self.further_folders)
-        places = [f"the folder {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
+        places = [f"the directory {name.removesuffix('/_')}" for name in folders if _is_absolute(name)]
         scheme, _, path = self.lake.location.partition("://")
         if self._folder is not None or scheme in _FILE_SYSTEMS:
             return places
-        cure = "Delete them with the store's own tools"
+        cure = "Delete them with your storage provider's tools"
         # Without s3fs, or without the right to list versions, nobody knows.
         with contextlib.suppress(Exception):
             if scheme.startswith("s3"):
@@ -149,10 +152,18 @@ class History(ABC):
                     version for version in versions_in(self._s3(), f"{path}/") if not version.is_current
                 )
                 if count := sum(not _POINTERS.fullmatch(version.path) for version in earlier):
-                    places.append(f"earlier object versions in {self.lake.location}: {count}. {cure}")
+                    places.append(
+                        f"{pluralize(count, 'noncurrent object version')} in {self.lake.location}. {cure}"
+                    )
                 return places
-        unknown = f"any earlier object versions and soft-deleted objects in {self.lake.location}. {cure}"
-        return [*places, f"{unknown}. Comity counts them only in S3, with s3fs and s3:ListBucketVersions"]
+        unknown = f"any noncurrent object versions and soft-deleted objects in {self.lake.location}. {cure}"
+        return [
+            *places,
+            (
+                f"{unknown}. Comity can count them only in S3, and only with s3fs and the"
+                " s3:ListBucketVersions permission"
+            ),
+        ]
 
     def _loosely(self, name: str) -> str:
         """The path of a file without its scheme, its host, its letter case and its form of Unicode."""
@@ -187,7 +198,8 @@ class History(ABC):
 
     def _changed(self) -> ConfigError:
         return ConfigError(
-            f"{self.lake.name} has changed meanwhile, so nothing was deleted. Run the command again"
+            f"Nothing was deleted, because {self.lake.name} changed while the command was running. Run the"
+            " command again."
         )
 
 

@@ -163,15 +163,18 @@ def _prunable_table(catalog: str, name: str) -> Any:
     try:
         table = import_module("pyiceberg.catalog").load_catalog(catalog).load_table(name)
     except import_module("pyiceberg.exceptions").NoSuchTableError:
-        raise ConfigError(f"the catalog {catalog} has no table {name}. Give NAMESPACE.TABLE") from None
+        raise ConfigError(
+            f"Table {name} was not found in catalog {catalog}. Specify it as NAMESPACE.TABLE."
+        ) from None
     except ValueError:
         variable = f"PYICEBERG_CATALOG__{catalog.upper()}__URI"
         raise ConfigError(
-            f"pyiceberg cannot open the catalog {catalog}. Describe it in .pyiceberg.yaml, or set {variable}"
+            f"pyiceberg cannot open the catalog {catalog}. Configure it in .pyiceberg.yaml, or set"
+            f" {variable}."
         ) from None
     if table.properties.get("gc.enabled", "true").lower() != "true":
         raise ConfigError(
-            f"{name} has gc.enabled=false, so its files may belong to another table. Nothing was deleted"
+            f"{name} has gc.enabled=false, so its files may belong to another table. Nothing was deleted."
         )
     return table
 

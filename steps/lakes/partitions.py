@@ -42,17 +42,16 @@ def partition_test(name: str, kind: Any, key: Key) -> Any:
 def fitting(key: Key, name: str, schema: Any) -> Generator[Any]:
     """Give the type of a column, to convert a key. Raises: UnwritableError: the column is missing, or the key unfit."""
     if name not in schema.names:
-        raise unwritable(
-            "partitions_not_mapped", f"the column {name!r} tells partitions apart, and the table lacks it"
-        )
+        raise unwritable("partitions_not_mapped", f"The partition column {name!r} is missing from the table.")
     kind = schema.field(name).type
     try:
         yield kind
     except (ArithmeticError, TypeError, ValueError, NotImplementedError):
-        what = f"the key {key!r}" if isinstance(key, str) else "a window of time"
-        problem = f"{what} does not fit the column {name!r} of type {kind}"
+        what = f"The partition key {key!r}" if isinstance(key, str) else "A time window partition"
+        problem = f"{what} is not compatible with column {name!r}, which has type {kind}."
         raise unwritable(
-            "partitions_not_mapped", f"{problem}. Change the key, or name another column"
+            "partitions_not_mapped",
+            f"{problem} Change the partition key, or use a different partition column.",
         ) from None
 
 

@@ -22,15 +22,15 @@ def misfit(schema: Any, permitted: PermittedOutput) -> str:
     blank = {change.column for change in changes if change.code == FIXED and not change.how}
     for field in schema:
         if not field.nullable and (field.name in blank or field.name not in allowed):
-            return f"requires values in the column {field.name!r}, which the permit withholds"
+            return f"does not allow nulls in column {field.name!r}, which the permit withholds"
     for change in changes:
         kind, is_year = schema.field(change.column).type, change.amount == "year"
         is_retyped = change.code == PSEUDONYM or (change.code == COARSER and change.how != "step")
         takes_years = is_year and str(kind).startswith(("int", "float", "double"))
         if is_retyped and kind not in TEXTS and not takes_years:
             return (
-                f"has the type {kind} in the column {change.column!r}, and {change.code} makes"
-                f" {'integers' if is_year else 'strings'} of it"
+                f"stores column {change.column!r} as {kind}, but {change.code} produces"
+                f" {'integers' if is_year else 'strings'}"
             )
     return ""
 

@@ -96,7 +96,10 @@ class Search:
                     beyond.update(filled if self._filters_rows() else replaced_names(filled, permitted))
                 by_log.setdefault(log, set()).update(beyond)
         for log, beyond in sorted(by_log.items()):
-            remedy = "It has minima and maxima. They go when you rewrite the table's files, and prune again."
+            remedy = (
+                "This file contains min/max statistics. To remove them, rewrite the table's data files and"
+                " prune again."
+            )
             if log in self.history.shared:
                 remedy = self._why_kept(log)
             if beyond:
@@ -112,7 +115,7 @@ class Search:
         lake, emptied, first = self.history.lake, set[str](), ""
         for column in (column for column in beyond if column.shown_as):
             if self._is_flag(column.name):
-                first = "Delete the flagged rows. Then: "
+                first = "Delete the flagged rows, and then run: "
             elif column.origin == "alias" or self._shows_too_much(column.name):
                 emptied.add(column.shown_as)
         return first + lake.rewriting(sorted(emptied))
@@ -139,5 +142,8 @@ class Search:
 
     def _why_kept(self, name: str) -> str:
         if name in self.history.shared:
-            return f"It stays as long as {self.history.shared[name]} needs it."
-        return "The table does not read it. Delete it yourself, unless a running writer has made it."
+            return f"This file is retained for as long as {self.history.shared[name]} needs it."
+        return (
+            "The table does not use this file. Delete it manually, unless it belongs to a write that is"
+            " still in progress."
+        )

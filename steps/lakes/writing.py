@@ -46,13 +46,13 @@ from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.port import UNBOUND, MeasuredVersion, with_older_rows
 from comity.steps.tables.arrow import is_query, is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 from comity.steps.tables.seen_tables import SeenTable, seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
 DROP_FIRST: Final = (
-    "Drop the table, which deletes its old rows, and materialize the asset again, with all its partitions"
+    "Drop the table, which deletes its existing rows, and then materialize all partitions of the asset again."
 )
 _MET_BYTES: Final = 16
 """Bytes of the hash of the restrictions in a media type, which has to stay short."""
@@ -115,7 +115,7 @@ class LakeOutput:
                 self._replaced = self._opened() if mode.replaces_schema else None
             lake = self._before = None if mode.replaces_schema else self._opened()
             if lake is not None and self._held.restricts and (why := misfit(lake.schema, permitted)):
-                raise unwritable("columns_changed", f"{lake.name} {why}. {mode.retype}")
+                raise unwritable("columns_changed", f"The schema of {lake.name} {why}. {mode.retype}")
             if lake is None or not mode.keeps_rows or not lake.files:
                 return
             self._hashes = lake.noted()
@@ -133,8 +133,9 @@ class LakeOutput:
             except UnwritableError as exc:
                 rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
                 problem = (
-                    f"{lake.name} would keep old rows, and {_first_sentence(exc)}{rules}. Comity changes no old rows."
-                    f" Update or delete them yourself, or start anew. {mode.rebuild}"
+                    f"This write would keep existing rows in {lake.name} that do not satisfy the"
+                    f" permit{rules}. {exc.problem} Comity never modifies existing rows. Update or delete"
+                    f" them yourself, or rebuild the table. {mode.rebuild}"
                 )
                 raise unwritable(exc.cause.code, problem, **exc.cause.parameters) from None
             if not is_recorded or self._files_met(lake) not in previous.media_type:
@@ -150,7 +151,11 @@ class LakeOutput:
         if lake is None or not (self._old and keys and flags):
             return
         if is_reader(whole) or (seen := seen_in(whole)) is None:
-            raise unwritable(NOT_ENFORCEABLE, "a merge under a flag needs a table that can be read twice")
+            raise unwritable(
+                NOT_ENFORCEABLE,
+                "To merge under a permit that filters out flagged rows, Comity must read the new rows"
+                " twice, but this value can be read only once. Return an in-memory table.",
+            )
         old = lake.table(keys)
         changes = changes_in(flags, seen.names)
         for flag, name in ((change, name) for change in changes for name in named(seen.names, change.column)):
@@ -161,8 +166,9 @@ class LakeOutput:
                 known = new[name].take(rows.join(old, keys, join_type="left semi")[""])
                 if not meets(known, flag, PermitValues()):
                     problem = (
-                        f"a row is flagged in {name!r}, and the merge would keep its old row in {lake.name}. Comity"
-                        " changes no old rows: delete the rows with the flagged keys from the table, or overwrite it"
+                        f"A row is flagged in column {name!r}, but the merge would keep its existing version"
+                        f" in {lake.name}. Comity never modifies existing rows. Delete the rows with the"
+                        " flagged keys from the table, or overwrite the table."
                     )
                     raise unwritable("staged_values_not_permitted", problem, column=name)
 
@@ -219,7 +225,9 @@ class LakeOutput:
             )
         except UnwritableError as exc:
             raise unwritable(
-                exc.cause.code, f"{lake.name} has old rows, and {_first_sentence(exc)}. Rebuild the table"
+                exc.cause.code,
+                f"The existing rows in {lake.name} do not satisfy the permit. {exc.problem}",
+                "Rebuild the table.",
             ) from None
         with readable():
             self._require_files(lake, lake.files)
@@ -239,7 +247,7 @@ class LakeOutput:
         for rows in seen.parts([name for name in seen.names if name in self._where or name in grouped]):
             inside = {output: output._rows_inside(rows) for output in (self, *self._together)}  # noqa: SLF001
             if len(rows) and not any(map(len, inside.values())):
-                raise _outside_error(self._where, len(rows), "Nothing was written")
+                raise _outside_error(self._where, len(rows), "Nothing was written.")
             if not grouped or grouped.difference(seen.names):
                 return
             for output, new in inside.items():
@@ -260,8 +268,10 @@ class LakeOutput:
         try:
             within_permit(UNBOUND, seen, held, ValueSummary(names=seen.names, had_data=True))
         except UnwritableError as exc:
-            fact = _first_sentence(exc).replace("it still", "it")
-            problem = f"some rows belong to another partition, and in this one {fact}. Write only the partition's rows"
+            problem = (
+                "Some rows belong to another partition, and this partition would not satisfy the permit"
+                f" without them. {exc.problem} Write only the rows that belong to the partition."
+            )
             raise unwritable(exc.cause.code, problem, **exc.cause.parameters) from None
 
     def _about_groups(self) -> PermittedOutput:
@@ -283,12 +293,13 @@ class LakeOutput:
         rows = given.rows or self._late_count(lake, given)
         if not rows:
             return
-        missing = f"Comity finds none of them in {lake.name}"
+        missing = f"Comity found none of these rows in {lake.name}."
         if lake.selected and not self._has_branched(lake):
             raise _outside_error(lake.where, rows, missing)
         problem = (
-            f"rows that the step has written: {rows}. {missing}, which has no new file. Write to that table's"
-            " main branch, or publish the branch before the write returns. If the write merges, declare its keys"
+            f"The step wrote {pluralize(rows, 'row')}. {missing} The table has no new files. Write to the table's main"
+            " branch, or publish your branch before the write returns. If the write is a merge, declare its"
+            " merge keys."
         )
         raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
 
@@ -296,8 +307,8 @@ class LakeOutput:
         """The rows of a lazy value. Counting may run its query again, so it comes last."""
         if given.count is None:
             problem = (
-                f"{lake.name} has no new file, and Comity cannot count the rows that the step has written. Return a"
-                " table of pandas, polars or Arrow"
+                f"There are no new files in {lake.name}, and Comity cannot count the rows that the step"
+                " wrote. Return a pandas, Polars, or Arrow table."
             )
             raise unwritable("output_not_bound", problem, asset=self._held.permitted.asset)
         return given.count()
@@ -330,13 +341,15 @@ class LakeOutput:
         if excess := next(beyond_permit(columns, self._held.permitted, self._held.declared), None):
             column, error = excess
             emptied = [column.shown_as] if column.shown_as else []
-            fact = str(error) + "".join(f", now named {name!r}" for name in emptied if name != column.name)
+            fact = str(error) + "".join(
+                f" The column has since been renamed to {name!r}." for name in emptied if name != column.name
+            )
             raise self._kept_in_files_error(lake, error, fact, emptied)
         if any(data.hides_rows for data in files if data.file not in checked):
             try:
                 self._checked(UNBOUND, lake, seen=lake.seen_with_deleted_rows())
             except UnwritableError as exc:
-                fact = f"with the rows behind a deletion vector or a delete file, {_first_sentence(exc)}"
+                fact = f"This check includes rows hidden by a deletion vector or a delete file. {exc.problem}"
                 raise self._kept_in_files_error(lake, exc, fact, []) from None
 
     def _unchecked_columns(self, lake: Lake, data: DataFile) -> Iterator[FileColumn]:
@@ -352,8 +365,9 @@ class LakeOutput:
         self, lake: Lake, error: UnwritableError, fact: str, emptied: Sequence[str]
     ) -> UnwritableError:
         problem = (
-            f"the current files of {lake.name} keep more than the permit allows: {fact} ({self._held.rules()})."
-            f" Comity changes no old files. To purge the values, rewrite the files: {lake.rewriting(emptied)}"
+            f"The current files of {lake.name} contain data that the permit does not allow"
+            f" ({self._held.rules()}). {fact} Comity never modifies existing files. To purge the values,"
+            f" rewrite the files: {lake.rewriting(emptied)}"
         )
         code = "column_not_permitted" if error.cause.code.startswith("staged_") else error.cause.code
         return unwritable(code, problem, **error.cause.parameters)
@@ -403,10 +417,10 @@ class LakeOutput:
         """
         now, before = self._course.begun(self._held.permitted).pseudonym_keys(), previous.pseudonym_keys
         if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
-            problem = "no record names the key of their pseudonyms"
+            problem = "No record identifies the key that was used for the existing pseudonyms"
             if before:
-                problem = "their pseudonyms are of another key"
-            raise unwritable(KEYS_DIFFER, f"{problem}, so one person could have two pseudonyms")
+                problem = "The existing pseudonyms were created with a different key"
+            raise unwritable(KEYS_DIFFER, f"{problem}, so one person could end up with two pseudonyms.")
 
     def _restrictions_tag(self, lake: Lake) -> str:
         """The part of a media type that names the restrictions, with the entries of their lists."""
@@ -457,7 +471,7 @@ class LakeOutput:
             merged = pa.concat_tables(
                 [old.join(new.select(keys), keys, join_type="left anti").cast(old.schema), new]
             )
-            result = replace(result_in(merged, "older"), what="the merged table")
+            result = replace(result_in(merged, "older"), what="The merged table")
             require_within(result, permitted)
 
 
@@ -468,48 +482,54 @@ def compare_with_record(course: Course, permitted: PermittedOutput, content: Mea
     try:
         return course.client.read(form)
     except NodeError as exc:
-        raise unanswered(WriteRefused, f"the record of {permitted.asset} cannot be read", exc) from exc
+        raise unanswered(WriteRefused, f"Cannot read the record for {permitted.asset}", exc) from exc
 
 
 def _require_keys_kept(mode: Mode, permitted: PermittedOutput) -> None:
     """Check that the permit leaves alone the columns by which a writer finds old rows."""
-    merging = f"Overwrite the table each time, or merge on a column that stays as it is. {mode.rebuild}"
+    merging = (
+        "Overwrite the table on each run, or merge on a column that the permit leaves unchanged."
+        f" {mode.rebuild}"
+    )
     for names, role, cure in (
-        (mode.merge_on, "the key of the merge", merging),
+        (mode.merge_on, "merge key", merging),
         (
             mode.partition_columns,
-            "by which the table finds the rows of a partition",
-            "Partition by another column",
+            "partition column",
+            "Partition by a different column.",
         ),
     ):
         allowed, replaced = allowed_names(names, permitted, any_case), replaced_names(names, permitted)
         if lost := [name for name in names if name in replaced or name not in allowed]:
             name = lost[0]
-            what = "replaces" if name in allowed else "withholds"
-            why = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
+            what = "masks" if name in allowed else "withholds"
+            why = (
+                f"The permit {what} the {role} {name!r}, so new rows could not be matched with existing"
+                f" rows. {cure}"
+            )
             raise unwritable(NOT_ENFORCEABLE, why)
     if not mode.merge_on:
         return
     for obligation in withheld_groups(permitted):
         if obligation.code == MIN_GROUP_ROWS:
-            what = "replaces the" if keeps(permitted, obligation.column) else "withholds their"
-            why = f"a merge can make groups small, and the permit {what} column {obligation.column!r}"
-            raise unwritable(NOT_ENFORCEABLE, f"{why}. Append or overwrite instead")
+            what = "masks" if keeps(permitted, obligation.column) else "withholds"
+            why = (
+                "A merge can shrink groups below the minimum size, and Comity cannot check them, because"
+                f" the permit {what} column {obligation.column!r}."
+            )
+            raise unwritable(NOT_ENFORCEABLE, f"{why} Append or overwrite instead.")
 
 
 def _outside_error(where: Where, rows: int, outcome: str) -> UnwritableError:
-    problem = f"rows of no partition of this run, by {', '.join(map(repr, where))}: {rows}. {outcome}"
+    problem = (
+        f"Found {pluralize(rows, 'row')} outside this run's partitions, based on the values of"
+        f" {', '.join(map(repr, where))}. {outcome}"
+    )
     return unwritable("staged_rows_of_another_partition", problem, rows=rows)
 
 
 def _restrictions_tag_in(previous: ReadAnswer) -> str:
     return "".join(re.findall(r"; met=\w+", previous.media_type))
-
-
-def _first_sentence(error: UnwritableError) -> str:
-    """The first sentence of an error about a store. The others give advice for other stores."""
-    sentence = str(error).partition(". ")[0]
-    return sentence.removeprefix("its store keeps older rows, and ").replace("its store still", "it still")
 
 
 @contextlib.contextmanager
@@ -520,5 +540,8 @@ def readable() -> Generator[None]:
     except (UnwritableError, StepError):
         raise
     except Exception as exc:  # noqa: BLE001  # each library has errors of its own
-        problem = f"its Delta or Iceberg table cannot be read ({type(exc).__name__}). Check its log and its data files"
+        problem = (
+            f"Cannot read the asset's Delta or Iceberg table ({type(exc).__name__}). Check the table's log"
+            " and data files."
+        )
         raise unwritable("file_unusable", problem) from None

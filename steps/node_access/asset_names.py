@@ -33,11 +33,15 @@ def name_problem(asset: str, governed: GovernedAssets | None) -> str:
         msgspec.convert(AssetName.typed(asset, _SOMEBODY).id, AssetId)
     except msgspec.ValidationError:
         return (
-            f"{asset[:_SHOWN_MAX]!r} is not the name of an asset: write an own asset as 'released' or"
-            " 'study/released', and a partner's asset with its member, as 'clinic-north.example/released'"
+            f"Invalid asset name {asset[:_SHOWN_MAX]!r}. Specify your organization's assets by path, such as"
+            " 'released' or 'study/released'. Prefix a partner's asset with the member name, such as"
+            " 'clinic-north.example/released'."
         )
     if governed is not None and not governed.name([asset]) and _lower_cased(governed).name([asset.lower()]):
-        return f"{asset!r} is another asset than the governed one, whose name has other capital letters"
+        return (
+            f"{asset!r} differs from a governed asset's name only by case. Asset names are case-sensitive,"
+            " so it would be treated as a different asset."
+        )
     return ""
 
 
@@ -61,15 +65,15 @@ def file_problem(
         is_covered = governed is None or governed.name([name])
         if is_covered or not is_input:
             return ""
-        return f"{beside} cannot be read: restore it, or make the file again"
+        return f"Cannot read {beside}. Restore it, or regenerate the file."
     asset, stored = asset_spelled(name), AssetName.of_id(body.asset)
     members = _own_members(governed)
     is_same = asset == body.asset or (asset == stored.path and (stored.member in members or "" in members))
     if is_same and partition == body.partition:
         return ""
     return (
-        f"this file is {words_of(body.asset, body.partition)}, according to the records beside it ({beside}): correct"
-        " `asset`, `partition` or `file`"
+        f"According to its sidecar ({beside}), this file contains {words_of(body.asset, body.partition)}."
+        " Correct `asset`, `partition`, or `file`."
     )
 
 
@@ -80,8 +84,11 @@ def foreign_output_causes(outputs: Iterable[str], governed: GovernedAssets | Non
         TermForm(
             "not_the_writer",
             {"asset": asset, "member": member},
-            message=f"{asset} is another organization's asset: only {AssetName.of_id(asset).member} writes it."
-            " If the first part is no domain, put your own domain before it",
+            message=(
+                f"{asset} belongs to another organization, and only {AssetName.of_id(asset).member} can"
+                " write it. If the first segment of the name is not meant to be a domain, prefix the name"
+                " with your own domain"
+            ),
         )
         for asset in outputs
         if not is_own(asset, governed)

@@ -99,13 +99,13 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
         is_first_day = observed.patterns and not any((home / name).exists() for name in _SIGNS_OF_A_PAST)
         return GovernedAssets("", [EVERYTHING], observed=observed) if is_first_day else None
     except OSError as exc:
-        raise ConfigError(f"{path} cannot be read: {exc.strerror}") from exc
+        raise ConfigError(f"Cannot read {path}: {exc.strerror}") from exc
     if len(data) > BYTES_MAX:
-        raise ConfigError(f"{path} is longer than {BYTES_MAX} bytes")
+        raise ConfigError(f"{path} exceeds the limit of {BYTES_MAX} bytes.")
     try:
         stored = msgspec.json.decode(data, type=GovernedAssets)
     except (msgspec.DecodeError, RecursionError) as exc:
-        raise ConfigError(f"{path} is not what a node writes: {exc}") from exc
+        raise ConfigError(f"{path} is not a valid list of governed assets: {exc}") from exc
     return replace(stored, observed=observed if stored.signed is None else Observed(stored.signed, observed))
 
 
@@ -122,7 +122,7 @@ def _fetch_for_worker(access: WorkerAccess) -> GovernedAssets:
     try:
         return governed_at(PatientClient(client_of(access), WORKER_WAIT_S))
     except NodeError as exc:
-        raise ConfigError(f"the node does not say which assets are governed: {exc}") from exc
+        raise ConfigError(f"Cannot get the list of governed assets from the node: {exc}") from exc
 
 
 def governed_at(client: NodeClient) -> GovernedAssets:

@@ -64,7 +64,7 @@ def who_asks(
 
 def _requester_from_file(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
-        require_filled(os.environ, TICKET_VARIABLE, "to work without a ticket")
+        require_filled(os.environ, TICKET_VARIABLE, "to run without a launch ticket")
     named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
     # The ticket names its credential.
     return Requester(credential="", sign_ticket=_TicketFile(Path(named))) if named else None
@@ -81,13 +81,16 @@ class _TicketFile:
             with self.path.open("rb") as file:
                 return file.read(TICKET_BYTES_MAX + 1)
         except OSError as exc:
-            raise ConfigError(f"the launch ticket {self.path} cannot be read: {exc.strerror}") from exc
+            raise ConfigError(f"Cannot read the launch ticket {self.path}: {exc.strerror}") from exc
 
 
 def encoded_ticket(ticket: bytes) -> str:
     """A ticket in the encoding of the node's API. An empty or oversized ticket raises `ConfigError`."""
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
-        raise ConfigError(f"a launch ticket has 1 to {TICKET_BYTES_MAX} bytes, not {len(ticket)}")
+        raise ConfigError(
+            f"A launch ticket must be between 1 and {TICKET_BYTES_MAX} bytes, but this one is {len(ticket)}"
+            " bytes."
+        )
     return base64.b64encode(ticket).decode("ascii")
 
 

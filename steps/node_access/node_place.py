@@ -34,8 +34,9 @@ NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
 TEXT_BYTES_MAX: Final = 1_048_576
 """The longest file of a policy that a node reads."""
 NO_NODE: Final = (
-    f"no node is named: set {HOME_VARIABLE} to this organization's node directory, or for a worker the variables that"
-    f" `comity worker issue` prints. On your own machine, {LOCAL_VARIABLE}=1 starts a local node"
+    f"No node is configured. Set {HOME_VARIABLE} to your organization's node directory or, on a worker, set"
+    f" the variables that `comity worker issue` prints. For local development, set {LOCAL_VARIABLE}=1 to"
+    " start a local node."
 )
 
 
@@ -117,7 +118,9 @@ def _why_no_local_node() -> str:
         return ""
     set_here = [name for name in (HOME_VARIABLE, *WORKER_VARIABLES) if name in os.environ]
     set_here += [LAUNCHED_VARIABLE] if os.environ.get(LAUNCHED_VARIABLE) else []
-    return f". Here it starts none, because {set_here[0]} is set" if set_here else ""
+    return (
+        f" In this environment, no local node is started, because {set_here[0]} is set." if set_here else ""
+    )
 
 
 def client_of(place: NodePlace | None, timeout_s: float = TIMEOUT_S) -> NodeClient:

@@ -109,12 +109,14 @@ class PatientClient(AttestingClient):
         if self._missed_at is None:
             self._missed_at = now
             if self._wait_s > 0 and self._say is not None:
-                self._say(f"{missed}; the result waits {self._wait_s:g} s at most for it")
+                self._say(
+                    f"Waiting up to {self._wait_s:g} s for the node, to record the step's result: {missed}"
+                )
             elif self._wait_s > 0 and self._say_early is not None:
-                self._say_early(f"{missed}; the step waits {self._wait_s:g} s at most for it")
+                self._say_early(f"Waiting up to {self._wait_s:g} s for the node: {missed}")
         left_s = self._missed_at + self._wait_s - now
         if left_s <= 0:
-            ended = "none did" if isinstance(missed, NodeNotRunningError) else "that did not change"
-            message = f"{missed.message}, and {ended} within {self._wait_s:g} s"
+            ended = "did not start" if isinstance(missed, NodeNotRunningError) else "did not become available"
+            message = f"{missed.message.removesuffix('.')}. The node {ended} within {self._wait_s:g} s."
             raise type(missed)(message, hint=missed.hint) from missed
         self.pause(min(PAUSE_S, left_s))

@@ -37,7 +37,7 @@ def preview_of(environment: Mapping[str, str]) -> str:
     """
     name = environment.get(PREVIEW_VARIABLE, "")
     if not name and not is_branch_deployment(environment):
-        require_filled(environment, PREVIEW_VARIABLE, "to work in production")
+        require_filled(environment, PREVIEW_VARIABLE, "to run in production")
         return ""
     if not name:
         number, branch = environment.get(PULL_REQUEST, ""), environment.get(BRANCH, "")
@@ -53,15 +53,15 @@ def parse_preview(name: str, source: str) -> str:
         return msgspec.convert(realm, Realm)
     except msgspec.ValidationError as exc:
         raise ConfigError(
-            f"{name!r:.80} is not the name of a preview: set {source} to lower-case letters, digits and"
-            " hyphens, such as pr-12"
+            f"Invalid preview name {name!r:.80}. Set {source} to a name that contains only lowercase"
+            " letters, digits, and hyphens, such as pr-12."
         ) from exc
 
 
 def require_filled(environment: Mapping[str, str], variable: str, unset: str) -> None:
     """Raise `ConfigError` if a variable is set and empty. `unset` says why somebody would remove the variable."""
     if environment.get(variable) == "":
-        raise ConfigError(f"{variable} is set, and is empty: give it its value, or unset it {unset}")
+        raise ConfigError(f"{variable} is set but empty. Give it a value, or unset it {unset}.")
 
 
 def is_branch_deployment(environment: Mapping[str, str]) -> bool:

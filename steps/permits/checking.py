@@ -41,7 +41,7 @@ from comity.steps.permits.obligations import (
     keeps,
     require_met_by_work,
 )
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -71,7 +71,7 @@ class Result:
     rows: Rows = "restricted"
     folded: FoldName = exact
     withheld: Sequence[str] = ()
-    what: str = "what was written"
+    what: str = "The written data"
 
     def allowed_columns(self, permitted: PermittedOutput) -> dict[str, str]:
         """The columns that a permit allows by their names, each with its name in the record."""
@@ -86,7 +86,8 @@ class Result:
         """Check that the result has no data in these of its columns. A version may not even have their names."""
         if shown := ", ".join(map(repr, sorted(names)[:NAMED_MAX])):
             raise unwritable(
-                "staged_column_not_permitted", f"{self.what} has columns that are not permitted: {shown}"
+                "staged_column_not_permitted",
+                f"{self.what} contains columns that the permit does not allow: {shown}.",
             )
 
     def meets(self, change: Change, values: PermitValues) -> bool:
@@ -166,13 +167,19 @@ def _require_checkable_without_rows(result: Result, permitted: PermittedOutput) 
     """Refuse unseen rows if the permit has obligations, or if it restricts and the columns are unknown, too."""
     if permitted.obligations:
         asked = "; ".join(term.in_words() for term in permitted.obligations)
-        raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
+        raise unwritable(
+            NOT_ENFORCEABLE,
+            f"Comity cannot inspect the rows, so it cannot verify the permit's obligations: {asked}.",
+        )
     if permitted.mode == "restrict" and not result.names:
         part = (
-            "a part" if permitted.all_columns else f"the columns {', '.join(permitted.columns) or '(none)'}"
+            "some of the data"
+            if permitted.all_columns
+            else f"the columns {', '.join(permitted.columns) or '(none)'}"
         )
         raise unwritable(
-            NOT_ENFORCEABLE, f"only {part} may be used, and nobody can tell which columns the data have"
+            NOT_ENFORCEABLE,
+            f"The permit allows only {part}, but Comity cannot determine which columns the data contains.",
         )
 
 
@@ -188,7 +195,10 @@ def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitt
     for change in changes:
         is_replacement = change.code not in CONDITIONS
         if is_replacement and not result.meets(change, values):
-            problem = f"has values in the column {change.column!r} that the permit replaces, by {change.code}"
+            problem = (
+                f"contains values in column {change.column!r} that have not been replaced as the permit's"
+                f" {change.code} obligation requires."
+            )
             raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
     if result.rows == "restricted":
         return
@@ -198,7 +208,7 @@ def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitt
         values = replace(values, earlier={})
         names = [*result.names, *result.withheld]
         require_classes(
-            names, permitted, "the stored table", "let the IO manager replace the table, or use partitions"
+            names, permitted, "the stored table", "Let the IO manager replace the table, or use partitions."
         )
         for change in changes_in(permitted.obligations, names):
             if change.code in CONDITIONS:
@@ -207,7 +217,9 @@ def _require_changes_applied(result: Result, allowed: Mapping[str, str], permitt
     for change in changes:
         is_testable_condition = change.code in CONDITIONS and change.column not in replaced
         if is_testable_condition and not result.meets(change, values):
-            problem = f"has rows that the permit leaves out, by {change.code} of {change.column!r}"
+            problem = (
+                f"contains rows that the permit filters out with {change.code} on column {change.column!r}."
+            )
             raise unwritable("staged_values_not_permitted", f"{result.what} {problem}", column=change.column)
 
 
@@ -237,7 +249,8 @@ def _require_groups(result: Result, allowed: Mapping[str, str], permitted: Permi
         if rows := result.too_few(testable):
             columns = ", ".join(map(repr, testable.grouping))
             problem = (
-                f"{result.what} has rows that the permit leaves out, by {obliged.code} of {columns}: {rows}"
+                f"{result.what} contains {pluralize(rows, 'row')} that the permit filters out with {obliged.code} on"
+                f" {columns}."
             )
             raise unwritable("staged_rows_not_permitted", problem, column=testable.column)
 
@@ -246,6 +259,7 @@ def _require_shown(obligation: Change | CountObligation, *, is_shown: bool) -> N
     if not is_shown:
         raise unwritable(
             NOT_ENFORCEABLE,
-            f"its store keeps older rows, and nobody can tell whether they meet {obligation.code}, because the column"
-            f" {obligation.column!r} is withheld or replaced. Let the IO manager replace the table, or use partitions",
+            f"Comity cannot check whether the existing rows satisfy {obligation.code}, because column"
+            f" {obligation.column!r} is withheld or masked.",
+            "Let the IO manager replace the table, or use partitions.",
         )

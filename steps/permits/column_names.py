@@ -78,10 +78,10 @@ def require_columns(names: Collection[str], obligations: Iterable[CountObligatio
         column = next((name for name in obliged.columns if name not in names), None)
         if column is None:
             continue
-        cure = "add it. Comity counts by it before it withholds it"
+        cure = "Add the column. Comity uses it for counting before withholding it."
         forms_groups = column in obliged.grouping
-        asks = f"asks for {obliged.code} of" if forms_groups else "counts the persons of each group by"
-        problem = f"the permit {asks} {column!r}, and the table has no such column: {cure}"
+        asks = f"requires {obliged.code} on" if forms_groups else "counts the people in each group by"
+        problem = f"The permit {asks} {column!r}, but the table has no such column. {cure}"
         raise unwritable("obligation_column_missing", problem, column=column)
 
 
@@ -113,9 +113,9 @@ def require_classes(names: Collection[str], permitted: PermittedOutput, what: st
     for term in permitted.obligations:
         is_class_condition = term.code in CONDITIONS and CLASS_KEYS in term.parameters
         if is_class_condition and not columns_of(term.parameters, names):
-            asked = f"the permit asks for {term.code} of the class {term.parameters['class']}"
+            asked = f"The permit requires {term.code} on the class {term.parameters['class']}"
             raise unwritable(
-                "obligation_column_missing", f"{asked}, and {what} has no column of this class: {cure}"
+                "obligation_column_missing", f"{asked}, but {what} has no column with that class. {cure}"
             )
 
 
@@ -130,11 +130,13 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
     Raises:
         UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
     """
-    require_classes(names, permitted, "the table", "return the table with that column")
+    require_classes(names, permitted, "the table", "Include such a column in the returned table.")
     replaced = replaced_names(names, permitted)
     for change in changes_in(permitted.obligations):
         if change.code in CONDITIONS:
-            _require_column_of(change, names, ": add it. Comity filters by it before a rule drops it")
+            _require_column_of(
+                change, names, " Add the column. Comity filters on it before any rule drops it."
+            )
         elif not permitted.columns:
             _require_no_joined_copy(change, names, replaced)
             has_known_copy = bool(named(permitted.copied, change.column))
@@ -146,7 +148,7 @@ def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Coll
 
 def _require_column_of(change: Change, names: Collection[str], advice: str = "") -> None:
     if not named(names, change.column):
-        problem = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
+        problem = f"The permit requires {change.code} on {change.column!r}, but the table has no such column."
         raise unwritable("obligation_column_missing", problem + advice, column=change.column)
 
 
@@ -156,6 +158,6 @@ def _require_no_joined_copy(change: Change, names: Collection[str], replaced: Co
         if name not in replaced and any_case(change.column) in stems(any_case(name)):
             raise unfit(
                 change,
-                f"the column {name!r} may be a copy of it, as a join makes it, and would keep the real values."
-                " Drop or rename that column, or name it in the rule",
+                f"column {name!r} may be a copy of it created by a join, and would expose the original"
+                f" values. Drop or rename {name!r}, or add it to the rule.",
             )

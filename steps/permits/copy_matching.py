@@ -423,7 +423,10 @@ def matches(
     for column in columns:
         is_empty = is_empty and not column.rows
         if holder := _source_of_name(column.name, (source for source in loaded if source.is_classed)):
-            text = f"the names of columns hold values of `{holder.name}`, and a record would keep them. Rename them"
+            text = (
+                f"Some column names are values from `{holder.name}`, and column names are stored in Comity's"
+                " records. Rename those columns."
+            )
             raise unwritable("column_copied", text, column="(names)", source=holder.name)
         sources = sources_of(column.name)
         if not sources:

@@ -17,7 +17,7 @@ from comity.protocol.deciding.column_classes import names_among
 from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, for_columns
 from comity.protocol.writing.spelling import AssetName, assets_as_written
 from comity.steps.permits.column_names import changes_of_columns
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -35,6 +35,15 @@ def name_of(permitted: PermittedOutput) -> str:
 def may_be_value(name: str) -> bool:
     """Whether the name of a column may be an address, as in a pivot table. No message or note has such a name."""
     return "." in name.partition("@")[2]
+
+
+_KIND_NAMES: Final = {
+    "e-mail addresses": ("email address", "email addresses"),
+    "telephone numbers": ("phone number", "phone numbers"),
+    "IBANs": ("IBAN", "IBANs"),
+    "card numbers": ("card number", "card numbers"),
+}
+"""The singular and plural display names of each `ContactKind`, whose values are part of the node's API."""
 
 
 def columns_in_words(names: Sequence[str]) -> str:
@@ -61,20 +70,26 @@ def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
     if export is None:
         return
     label = "" if all(map(may_be_value, names)) else "the columns "
-    has = f". It has {label}{columns_in_words(names)}" if names else ""
+    has = f" It has {label}{columns_in_words(names)}." if names else ""
     if export.kind == "unplaced":
-        text = f"it seems to leave the organization, and no entry of the policy says whether it does{has}"
-        cure = 'or give it an entry with data_class = "internal" or "outgoing"'
-        raise unwritable("export_unplaced", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+        text = f"The asset appears to be an export, but no policy entry says whether it is one.{has}"
+        cure = 'or add a policy entry for it with data_class = "internal" or "outgoing".'
+        raise unwritable("export_unplaced", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
     if export.kind == "unlisted" and export.withhold and not undecided_among(names, permitted):
-        text = f"it is a closed export, and the policy withholds all of its columns{has}. {ALL_WITHHELD_FIX}"
+        text = (
+            f"The asset is a closed export, and the policy withholds all of its columns.{has}"
+            f" {as_sentence(ALL_WITHHELD_FIX)}"
+        )
         raise unwritable("export_unlisted", text, asset=permitted.asset)
     if export.kind == "unlisted":
-        text = f"it is a closed export, and nobody has listed the columns that may leave{has}"
-        cure = "or add `keep = [...]` to its entry and publish the policy"
+        text = f"The asset is a closed export, but it has no allowlist of columns that may be exported.{has}"
+        cure = "or add `keep = [...]` to its policy entry and publish the policy."
         if export.review != REVIEW:
-            cure += ". A list counts once your partners have signed it: `comity coalition proposals`"
-        raise unwritable("export_unlisted", f"{text}. Run `{export.review}`, {cure}", asset=permitted.asset)
+            cure += (
+                " The allowlist takes effect once your partners have signed it. To check its status, run"
+                " `comity coalition proposals`."
+            )
+        raise unwritable("export_unlisted", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
 
 
 def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
@@ -85,11 +100,13 @@ def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
     reasons: dict[str, str] = {}
     for listed, origin in origins.items():
         why = (
-            f"has the class personal from {assets_as_written(origin)}" if origin else "has the class personal"
+            f"inherits the class `personal` from {assets_as_written(origin)}"
+            if origin
+            else "has the class `personal`"
         )
         reasons |= dict.fromkeys(names_among(names, [listed]), why)
     if reasons:
-        hint = f" For a boolean flag, `plain` is the right line, and `{REVIEW}` proposes it."
+        hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW}` also suggests."
         raise personal_kept(reasons, permitted, hint if any(map(is_flag_name, reasons)) else "")
 
 
@@ -109,23 +126,28 @@ def personal_kept(
     from comity.protocol.writing.toml_values import quote
 
     names = list(reasons)[:COLUMNS_NAMED_MAX]
-    stated = "; ".join(f"the kept column `{name}` {reasons[name]}" for name in names)
+    stated = "; ".join(f"column `{name}` {reasons[name]}" for name in names)
     listed = f"[{', '.join(map(quote, names))}]"
-    fixes = f"`keep_personal = {listed}` if personal data may leave"
+    fixes = f"`keep_personal = {listed}` if the personal data may be exported"
     if plain := [quote(name) for name in names if name not in always_searched]:
-        fixes += f", or `plain = [{', '.join(plain)}]` if the data are not personal"
+        fixes += f", or `plain = [{', '.join(plain)}]` if the data is not personal"
     else:
         fixes = f"or {fixes}"
+    problem = f"The export's allowlist includes personal data: {stated}."
     text = (
-        f"{stated}. Remove {'it' if len(names) == 1 else 'them'} from `keep`, or extend or add one line in the entry of"
-        f" {name_of(permitted)}: `mask = {listed}` for another form (or `pseudonymize`, `generalize`),"
-        f" {fixes}.{more} Then run `comity policy publish`"
+        f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
+        f" following to the policy entry for {name_of(permitted)}, extending any existing list:"
+        f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} Then"
+        " run `comity policy publish`."
     )
     if permitted.export is not None:
         for coalition in permitted.export.shared_in:
-            text += f". The policy of {coalition} needs the change too: `comity policy publish --coalition {coalition}`"
+            text += (
+                f" The policy of {coalition} needs the same change, so also run `comity policy publish"
+                f" --coalition {coalition}`."
+            )
     columns = next(for_columns({}, names), None) or {}
-    return unwritable("personal_kept", text, asset=permitted.asset, **columns)
+    return unwritable("personal_kept", problem, text, asset=permitted.asset, **columns)
 
 
 def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
@@ -150,17 +172,21 @@ def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
         return
 
     def counted(kind: str, count: int) -> str:
+        singular, plural = _KIND_NAMES[kind]
         if count == 1:
-            return f"1 {kind.removesuffix('es' if kind.endswith('addresses') else 's')}"
-        return f"{'at least ' if count >= FINDINGS_MAX else ''}{count:,} {kind}"
+            return f"1 {singular}"
+        return f"{'at least ' if count >= FINDINGS_MAX else ''}{count:,} {plural}"
 
     reasons = {
-        name: f"has {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
+        name: f"contains {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
         for name, kinds in findings.items()
     }
-    hint = ' `harmless = ["VALUE"]` exempts single values.'
+    hint = ' To exempt individual values, use `harmless = ["VALUE"]`.'
     if flags := list(filter(is_flag_name, reasons)):
-        hint += " A column named like a flag is searched even if it is `plain`: rename it, or use `keep_personal`."
+        hint += (
+            " A column whose name looks like a flag is scanned even if it is listed under `plain`, so"
+            " rename it or use `keep_personal`."
+        )
     raise personal_kept(reasons, permitted, hint, always_searched=flags)
 
 
@@ -174,7 +200,10 @@ def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput
     search = ContactSearch(harmless_in(permitted))
     search.add(pa.array(permitted.allowed(names), pa.large_string()))
     if kind := next(iter(search.findings()), None):
-        text = f"the names of its columns are {kind}, as in a table that was pivoted by them. Pivot by another column"
+        text = (
+            f"The table's column names contain {_KIND_NAMES[kind][1]}, which can happen when a table is"
+            " pivoted on those values. Pivot on a different column."
+        )
         raise unwritable("personal_kept", text, asset=permitted.asset)
 
 

@@ -23,7 +23,7 @@ def require_permitted_labels(flat: Any, layout: Layout | None, permitted: Permit
         if not permitted.allowed([name]) or not (
             permitted.columns or _has_only_headings(flat, name, permitted)
         ):
-            raise index_error("has data but no name, so the policy cannot be applied to it")
+            raise index_error("contains data but has no name, so the policy cannot be applied to it")
     if permitted.columns or permitted.has_list or not layout.labels:
         return
     label_parts = [part for parts in layout.labels.values() for part in parts]
@@ -31,8 +31,8 @@ def require_permitted_labels(flat: Any, layout: Layout | None, permitted: Permit
     if not _are_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
         raise unwritable(
             "columns_not_named",
-            "the table was pivoted by, or aggregates, a column that the policy withholds or masks. Leave that column"
-            " out, or replace the labels with strings that the policy can classify",
+            "The table pivots on or aggregates a column that the policy withholds or masks. Remove that"
+            " column, or replace the column labels with strings that the policy can classify.",
         )
 
 

@@ -39,7 +39,7 @@ from comity.protocol.deciding.value_obligations import (
 from comity.steps.permits.column_names import any_case, changes_for
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, CountObligation, person_columns, unfit
 from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 from comity.steps.tables.pandas_types import decoded
 
 PSEUDONYM_BYTES: Final = 16
@@ -172,9 +172,9 @@ def fixed_value(kind: Any, change: Change) -> Any:
         except (pa.ArrowException, OverflowError):
             pass
     advice = (
-        "Convert the column to strings, or remove `value=` or `text=` from the rule to mask it with nulls"
+        "Convert the column to strings, or remove `value=` or `text=` from the rule to mask it with nulls."
     )
-    raise unfit(change, f"its type {kind} cannot hold {change.amount}. {advice}")
+    raise unfit(change, f"its type, {kind}, cannot store {change.amount}. {advice}")
 
 
 def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
@@ -206,7 +206,7 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     try:
         return pa.array(rounded, kind)
     except (pa.ArrowException, OverflowError):
-        raise unfit(change, f"a rounded value does not fit into its type {kind}") from None
+        raise unfit(change, f"a rounded value is out of range for its type, {kind}") from None
 
 
 def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
@@ -224,7 +224,7 @@ def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitVa
     if any(texts):
         _require_not_chosen_by_agent(change, values)
         if key is None:
-            raise unwritable("obligation_unmet", "the node has given no key for the pseudonyms")
+            raise unwritable("obligation_unmet", "The node did not provide a pseudonymization key.")
     new = _pseudonyms(texts, key or b"")
     return new if kept is None else pc.coalesce(kept, new)
 
@@ -257,11 +257,13 @@ def pseudonyms_stay(change: Change, values: PermitValues) -> bool:
         if values.by_agent() or (earlier.is_own and should_be_remade):
             advice = (
                 earlier.cure
-                or f"give the rule for {earlier.asset} `key={change.amount}`, and materialize {earlier.remade()} again"
+                or f"set `key={change.amount}` in the rule for {earlier.asset}, and materialize"
+                f" {earlier.remade()} again"
             )
             message = (
-                f"the permit asks for pseudonyms in the column {change.column!r}, which has pseudonyms of another key"
-                f" from {earlier.via}. Pseudonyms of these would join nothing: {advice}"
+                f"The permit requires pseudonyms in column {change.column!r}, which already contains"
+                f" pseudonyms that {earlier.via} created with a different key. Pseudonymizing them a second"
+                f" time would break joins. To fix this, {as_sentence(advice)}"
             )
             raise unwritable(KEYS_DIFFER, message, column=change.column)
     return False
@@ -269,13 +271,13 @@ def pseudonyms_stay(change: Change, values: PermitValues) -> bool:
 
 def _require_not_chosen_by_agent(change: Change, values: PermitValues) -> None:
     if asset := values.by_agent():
-        raise chosen_by_agent(change, f"an agent has chosen its values, in {asset}")
+        raise chosen_by_agent(change, f"an agent chose its values in {asset}")
 
 
 def chosen_by_agent(change: Change, why: str) -> UnwritableError:
     """The error for values that an agent has chosen. The agent could match the result to the values it knows."""
-    shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is in the list"
-    return unfit(change, f"{why}. The result could show {shown}")
+    shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is on the list"
+    return unfit(change, f"{why}. Applying the rule to such values could reveal {shown}.")
 
 
 def _are_pseudonyms(texts: Sequence[bytes | None]) -> Any:
@@ -324,7 +326,7 @@ def require_fit(kind: Any, change: Change) -> None:
     if _is_text(kind) or pa.types.is_null(kind) or fits.get(change.how):
         return
     has_lost_zeros = change.how == "first" and _is_number(kind)
-    hint = ", and a number has lost its leading zeros: make it a string" if has_lost_zeros else ""
+    hint = ", and numbers lose their leading zeros. Convert the column to strings" if has_lost_zeros else ""
     raise unfit(change, f"its type is {kind}{hint}")
 
 
@@ -353,7 +355,7 @@ def _text_of(value: object, change: Change) -> str:
         value = value.date() if value.tzinfo is None and value.time() == time() else value
     text = value.isoformat() if type(value) is date else subject_text(value)
     if text is None:
-        raise unfit(change, "it has a value that is not a string, an integer, a UUID or a date")
+        raise unfit(change, "it contains a value that is not a string, integer, UUID, or date")
     return text
 
 
@@ -395,7 +397,7 @@ def _period(value: object, change: Change) -> int | str | None:
         return int(text)
     match = _DATE.fullmatch(text or "")
     if match is None or match[2] is None:
-        raise unfit(change, "it has a value that is not a date like 1984-03-12")
+        raise unfit(change, "it contains a value that is not a date in the format 1984-03-12")
     return int(match[1]) if change.amount == "year" else f"{match[1]}-{match[2]}"
 
 
@@ -413,7 +415,7 @@ def _rounded(value: Any, change: Change) -> object:
     except InvalidOperation:
         number = Decimal("NaN")
     if not (number.is_finite() and math.isfinite(number)):
-        raise unfit(change, "it has a value that is not a number")
+        raise unfit(change, "it contains a value that is not a number")
     return str(math.floor(number) // step * step)
 
 
@@ -433,7 +435,7 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
         return lambda distinct: pa.array(list(map(_is_unmarked, distinct.to_pylist())), pa.bool_())
     value_list = values.lists.get(str(change.amount))
     if value_list is None:
-        raise unwritable("obligation_unmet", f"the node has not given the list {change.amount}")
+        raise unwritable("obligation_unmet", f"The node did not provide the list {change.amount}.")
 
     keeps_listed = change.code == ONLY_LISTED
     _require_comparable(change, value_list, values)
@@ -451,7 +453,9 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
             texts = _blanked(texts, already_met)
         elif value_list.has_pseudonyms and any(texts) and not column_has_pseudonyms:
             raise unfit(
-                change, "the list holds pseudonyms, and the column does not: make the list of real values"
+                change,
+                "the list contains pseudonyms and the column does not. Build the list from the original"
+                " values.",
             )
         else:
             already_met = pa.repeat(value=False, size=len(texts))
@@ -482,7 +486,9 @@ def _require_comparable(change: Change, value_list: ListedValues, values: Permit
         was_excluded = change.code != ONLY_LISTED and list_term(change.code, change.amount) in earlier.lists
         if not was_excluded:
             advice = _advice_to_apply_first(earlier)
-            raise unfit(change, f"{earlier.asset} has replaced its values by {earlier.code}: {advice}")
+            raise unfit(
+                change, f"{earlier.asset} has already replaced its values with {earlier.code}. {advice}"
+            )
 
 
 def _was_list_applied(change: Change, value_list: ListedValues, values: PermitValues) -> bool:
@@ -497,29 +503,38 @@ def _was_list_applied(change: Change, value_list: ListedValues, values: PermitVa
     if pseudonyms and not lacking:
         return True
     if value_list.hashes and not value_list.has_pseudonyms:
-        advice = _advice_to_apply_first(lacking[0]) if lacking else "apply the list before the pseudonym"
-        raise unfit(change, f"it holds pseudonyms, and the list does not: {advice}")
+        advice = (
+            _advice_to_apply_first(lacking[0])
+            if lacking
+            else "Apply the list before the column is pseudonymized."
+        )
+        raise unfit(change, f"the column contains pseudonyms and the list does not. {advice}")
     if not value_list.pseudonyms:
         return False
     for earlier in pseudonyms:
         if not any(map(earlier.joins, value_list.pseudonyms)):
             message = (
-                f"the list {change.amount} and the column {change.column!r} have pseudonyms of different keys, so"
-                f" nobody would be found: {cure(earlier, value_list.pseudonyms[0])}"
+                f"The list {change.amount} and column {change.column!r} were pseudonymized with different"
+                " keys, so no entries would match. To fix this,"
+                f" {as_sentence(cure(earlier, value_list.pseudonyms[0]))}"
             )
             raise unwritable(KEYS_DIFFER, message, column=change.column)
     return False
 
 
 def _advice_to_apply_first(earlier: Replaced) -> str:
-    before = "the pseudonym" if earlier.code == PSEUDONYM else "that"
+    before = "the column is pseudonymized" if earlier.code == PSEUDONYM else "the values are replaced"
     older_rows_warning = (
-        ". That does not help after an asset that keeps older rows, stores its table itself, or has rows that are not"
-        " counted. That asset has to return a table which its IO manager replaces (in dbt: be built anew), or the"
-        " list rule must not cover what comes after it"
+        " This does not work downstream of an asset that keeps rows from earlier runs, writes its table"
+        " directly, or has rows that Comity does not count. In that case, either make that asset return a"
+        " table that its IO manager fully replaces (in dbt, rebuild it on each run), or exclude its"
+        " downstream assets from the list rule."
     )
     warning = "" if earlier.via in ("", earlier.asset) else older_rows_warning
-    return f"apply the list before {before}, in its newest version: materialize {earlier.remade()} again{warning}"
+    return (
+        f"The latest version of the list must be applied before {before}, so materialize {earlier.remade()}"
+        f" again.{warning}"
+    )
 
 
 def _hash_array(hashes: bytes) -> Any:

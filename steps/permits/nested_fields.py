@@ -34,8 +34,13 @@ def require_flat(nested: Iterable[str], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if one of the permitted columns with named fields is `unrestrictable`."""
     if refused := unrestrictable(nested, permitted):
         name = refused[0]
-        problem = f"column {name!r} holds fields of its own, which a permit for columns cannot withhold"
-        raise unwritable("column_not_restrictable", f"{problem}: make each a column", column=name)
+        problem = (
+            f"Column {name!r} contains nested fields, which a column-level permit cannot withhold"
+            " individually."
+        )
+        raise unwritable(
+            "column_not_restrictable", f"{problem} Flatten each field into its own column.", column=name
+        )
 
 
 def allowed_paths(

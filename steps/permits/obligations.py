@@ -21,7 +21,7 @@ from comity.protocol.deciding.value_obligations import (
     columns_of,
 )
 from comity.protocol.errors import DecodeError
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -180,13 +180,17 @@ def require_met_by_work(permitted: PermittedOutput) -> None:
     That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
     """
     if changes_values(permitted):
-        why = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
+        why = (
+            f"The permit for {permitted.asset} masks values or filters rows, which only Comity can do, so"
+            " the step cannot write the table directly."
+        )
         raise unwritable(NOT_ENFORCEABLE, why, asset=permitted.asset)
     if hidden := withheld_groups(permitted):
         column = hidden[0].column
         why = (
-            f"the permit leaves out rows by the column {column!r}, which it withholds, so nobody can see that"
-            ' these rows are gone: return the table with that column, or remove `beyond_permit = "discard"`'
+            f"The permit filters rows on column {column!r} and also withholds that column, so Comity cannot"
+            " verify that those rows were removed. Include the column in the returned table, or remove"
+            ' `beyond_permit = "discard"`.'
         )
         raise unwritable("obligation_column_missing", why, column=column)
 
@@ -200,7 +204,7 @@ def require_alike(permitted: Sequence[PermittedOutput]) -> None:
         return
     differs_by_partition = len(restrictions) > 1
     if differs_by_partition or any(output.obligations for output in permitted):
-        message = "the permit withholds rows of single partitions: materialize one partition at a time"
+        message = "The permit restricts partitions individually. Materialize one partition at a time."
         raise unwritable("partitions_not_mapped", message)
 
 
@@ -239,7 +243,7 @@ def _parse_count_obligation(term: TermForm) -> CountObligation:
     if least_key is None:
         raise unwritable(
             "obligation_unknown",
-            f"the permit asks for {term.code}, which this version cannot do",
+            f"The permit requires {term.code}, which this version of Comity does not support.",
             obligation=term.code,
         )
     column_key = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
@@ -247,31 +251,37 @@ def _parse_count_obligation(term: TermForm) -> CountObligation:
     distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
     expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
     if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
-        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{least_key}`")
+        raise unwritable("obligation_invalid", f"{term.code} requires a column and `{least_key}`.")
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
-        raise unwritable("obligation_invalid", f"{term.code} has {least_key}={least!r}, not one or more")
+        raise unwritable(
+            "obligation_invalid",
+            f"{term.code} requires `{least_key}` to be an integer of at least 1, got {least!r}.",
+        )
     if column_key == "columns" and not all(column.split("|")):
         raise unwritable(
-            "obligation_invalid", f"{term.code} has an empty name in `columns`: correct the rule"
+            "obligation_invalid", f"{term.code} has an empty name in `columns`. Correct the rule."
         )
     return CountObligation(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
 
 
 def too_many_passes() -> UnwritableError:
     """The error for groups that still lose rows after `PASSES_MAX` passes."""
-    return unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
+    return unwritable(
+        "obligation_unmet",
+        "The permit's obligations were still removing rows after the maximum number of passes.",
+    )
 
 
 def no_numbers(column: str) -> UnwritableError:
     """The error for a column of counts with other values."""
     return unwritable(
         "obligation_column_invalid",
-        f"column {column!r} has values that are not numbers, so the permit's minimum group size cannot be checked:"
-        " make it a column of numbers",
+        f"Column {column!r} contains non-numeric values, so the permit's minimum group size cannot be"
+        " checked. Convert it to a numeric column.",
     )
 
 
 def unfit(change: Change, why: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
-    problem = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
+    problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(why)}"
     return unwritable("obligation_column_invalid", problem, column=change.column)

@@ -39,16 +39,19 @@ def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
     known = kind_of_class(kind)
     if known == RELATION and permitted.obligations:
         return (
-            "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
-            " return its rows as a table of pandas, polars or Arrow"
+            "Comity cannot mask values or filter rows in a DuckDB relation, which is tied to its"
+            " connection. Return a pandas, Polars, or Arrow table instead."
         )
     if known is None and hasattr(kind, "to_spark"):
-        return "Comity cannot take anything out of a data frame of pandas on Spark: return its `to_spark()`"
+        return (
+            "Comity cannot remove data from a pandas-on-Spark DataFrame. Return the result of `to_spark()`"
+            " instead."
+        )
     if known is None and hasattr(kind, "columns"):
         name = f"{kind.__module__}.{kind.__name__}"
         return (
-            f"Comity cannot take anything out of {with_article(name)}: return a table of pandas, polars or Arrow to"
-            " an IO manager that takes it"
+            f"Comity cannot remove data from {with_article(name)}. Return a pandas, Polars, or Arrow table,"
+            " and use an IO manager that accepts it."
         )
     return ""
 
@@ -69,10 +72,11 @@ def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], bey
     shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
     why = (
         no_restriction_of(kind, permitted)
-        or f"nothing can be taken out of this {kind.__name__}: return a table"
+        or f"Comity cannot remove data from this {kind.__name__}. Return a table instead."
     )
     raise unwritable(
-        NOT_ENFORCEABLE, f"it has columns that its permit does not list{shown}, and {why}" if beyond else why
+        NOT_ENFORCEABLE,
+        f"The output contains columns that its permit does not allow{shown}. {why}" if beyond else why,
     )
 
 
@@ -93,7 +97,7 @@ def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutp
     check_names([*frame.columns, _ROW], recorded=False)
     require_permitted_labels(frame, layout, permitted)
     if not permitted.allowed(frame.columns):
-        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+        raise unwritable("columns_none_permitted", "The permit does not allow any of the table's columns.")
     numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
     return frame.assign(**{_ROW: range(len(frame))}), numbered
 
@@ -182,8 +186,8 @@ def _in_class(table: Any, value: object) -> Any:
                 return rebuilt
     raise unwritable(
         NOT_ENFORCEABLE,
-        f"Comity cannot make {with_article(kind.__name__)} with its attributes from the permitted part: return a plain"
-        f" {type(table).__name__}",
+        f"Comity cannot rebuild {with_article(kind.__name__)}, including its attributes, from the permitted"
+        f" data. Return a plain {type(table).__name__} instead.",
     )
 
 

@@ -199,8 +199,8 @@ def _restricted_in_batches(
         if recount.withheld:
             raise unwritable(
                 "staged_rows_not_permitted",
-                "the table had other rows when it was read for the second time, so its groups are not known: collect it"
-                " before you return it",
+                "The table returned different rows when it was read a second time, so its group sizes"
+                " cannot be verified. Collect it before returning it.",
             )
 
     return RestrictedTable(
@@ -222,7 +222,9 @@ def _within_columns(
         names = permitted.allowed(table.column_names)
         removed = [name for name in table.column_names if name not in names]
         if not names:
-            raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+            raise unwritable(
+                "columns_none_permitted", "The permit does not allow any of the table's columns."
+            )
         table = table.select(names)
         require_flat(_columns_with_fields(table, [*dropped, *removed]), permitted)
     if replaces_class(permitted):
@@ -362,7 +364,7 @@ def _summed(table: Table) -> Table:
         sums = table.group_by(keys).aggregate([(rows, "sum")])
     except pa.ArrowException:
         kinds = " and ".join(f"{with_article(str(table.schema.field(key).type))}" for key in keys)
-        raise unwritable("obligation_column_invalid", f"rows cannot be grouped by {kinds}") from None
+        raise unwritable("obligation_column_invalid", f"Cannot group rows by {kinds} column.") from None
     return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 
@@ -447,7 +449,7 @@ def _value_codes(column: Any) -> tuple[Any, Any]:
         encoded = array.dictionary_encode()
     except pa.ArrowException:
         raise unwritable(
-            "obligation_column_invalid", f"rows cannot be grouped by {with_article(str(array.type))}"
+            "obligation_column_invalid", f"Cannot group rows by a column of type {array.type}."
         ) from None
     return encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64"), encoded.dictionary
 
@@ -488,8 +490,8 @@ def _without_unused_values(table: Table) -> Table:
             # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
             raise unwritable(
                 "column_not_restrictable",
-                f"column {field.name!r} has an extension type, which may hold withheld values: cast it to a"
-                " plain type",
+                f"Column {field.name!r} has an extension type, which may contain withheld values. Cast it to"
+                " a primitive type.",
                 column=field.name,
             )
         if pa.types.is_dictionary(field.type) and not _nests(field.type.value_type, pa.types.is_dictionary):
@@ -498,7 +500,8 @@ def _without_unused_values(table: Table) -> Table:
         elif _nests(field.type, pa.types.is_dictionary):
             raise unwritable(
                 "column_not_restrictable",
-                f"column {field.name!r} nests a dictionary, which may hold withheld values",
+                f"Column {field.name!r} contains a nested dictionary-encoded type, which may contain"
+                " withheld values.",
                 column=field.name,
             )
     return table

@@ -62,6 +62,7 @@ from comity.steps.pooling.compiler import CompiledQuestion, compile_question
 from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
 from comity.steps.storage.port import Slot
 from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.formats import as_sentence
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -79,9 +80,9 @@ RIVALS_MAX: Final = 8
 """Other programs that may pool the same question at the same time. Only one of them can record the next version."""
 _OF_RIVAL: Final = ("slot_taken", "permit_used", "permit_of_another_run")
 STATES: Final = {
-    "answered": "has answered",
-    "working": "is working",
-    "waits": "waits",
+    "answered": "has responded",
+    "working": "is running the query",
+    "waits": "is waiting",
     "declined": "has declined",
     "offline": "is offline",
 }
@@ -185,7 +186,9 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     node = node_place(home)
     credential, requester = who_asks(credential, None, None, node)
     if requester is not None:
-        raise ConfigError("a question is asked under a credential for automation, and takes no launch ticket")
+        raise ConfigError(
+            "Pooled queries require an automation credential and do not accept a launch ticket."
+        )
     table, client = table_for(asset, store), client_of(node).within(coalition)
     sql, notes = question_text(client, sql, describe, by, columns, sites)
     request = PoolRequest(
@@ -236,7 +239,7 @@ def write_proof(proof: Proof, path: Path) -> None:
         path.touch(0o600)
         path.write_bytes(proof.written())
     except OSError as exc:
-        raise ConfigError(f"{path} cannot be written: {exc.strerror}") from exc
+        raise ConfigError(f"Cannot write {path}: {exc.strerror}") from exc
 
 
 def site_state_text(site: str, answer: SiteAnswer) -> str:
@@ -248,15 +251,16 @@ def question_text(
 ) -> tuple[str, list[str]]:
     """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
     if isinstance(sites, str):
-        raise ConfigError(f"sites is a list of members: write sites=[{sites!r}]")
+        raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")
     if isinstance(columns, str):
-        raise ConfigError(f"columns is a list of names: write columns=[{columns!r}]")
+        raise ConfigError(f"`columns` must be a list of column names. Use columns=[{columns!r}].")
     if bool(sql) == bool(describe):
-        raise ConfigError("give either one SELECT, or a table to describe")
+        raise ConfigError("Specify either a SELECT statement or a table to describe, but not both.")
     if sql:
         if by or columns:
             raise ConfigError(
-                "`by` and `columns` belong to `describe`: write GROUP BY and columns in the SELECT"
+                "`by` and `columns` apply only with `describe`. In a SQL query, use GROUP BY and the SELECT"
+                " list instead."
             )
         return sql, []
     _, table = compiled_for(client, f"SELECT count(*) FROM {quoted(describe)}")  # noqa: S608  quoted
@@ -264,11 +268,13 @@ def question_text(
     names, notes = list[str](), list[str]()
     for name in columns or [column.name for column in table.terms.columns]:
         if lacking := [offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)]:
-            notes.append(f"The column {name} is left out: it is not offered by {', '.join(lacking)}.")
+            notes.append(f"Column {name} was omitted, because it is not offered by {', '.join(lacking)}.")
         else:
             names.append(quoted(name))
     if not names:
-        raise ConfigError(f"nothing was sent: no column is left. {' '.join(notes)} Choose other sites")
+        raise ConfigError(
+            f"The query was not sent, because no columns remain. {' '.join(notes)} Choose different sites."
+        )
     items, group = ", ".join(names) if columns or notes else "*", f" GROUP BY {quoted(by)}" if by else ""
     return f"DESCRIBE SELECT {items} FROM {quoted(table.terms.name)}{group}", notes  # noqa: S608  quoted
 
@@ -280,11 +286,11 @@ def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, Offere
         compiled = compile_question(sql, [table.terms for table in tables])
         require_runs(compiled)
     except QuestionError as exc:
-        raise ConfigError(f"nothing was sent: {exc}") from None
+        raise ConfigError(f"The query was not sent: {exc}") from None
     table, *others = (table for table in tables if table.terms.name == compiled.terms.name)
     if others:
         names = " and ".join(holder.coalition_name for holder in (table, *others))
-        raise ConfigError(f"{names} each have a table {table.terms.name}: choose one with --coalition")
+        raise ConfigError(f"{names} each have a table named {table.terms.name}. Choose one with --coalition.")
     return compiled, table
 
 
@@ -304,13 +310,15 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
     try:
         if request.table is not None and not governed_at(client).name([request.table[0].name]):
             raise ConfigError(
-                f"no policy is enforced for {request.table[0].name}, so later assets would not belong to the sites."
-                " Add it to the [[assets]] of your policy, or end its audit mode"
+                f"No policy is enforced for {request.table[0].name}, so the sites would not be recorded as"
+                " owners of downstream assets. Add it to [[assets]] in your policy, or take it out of audit"
+                " mode."
             )
         compiled, table = compiled_for(client, request.sql)
         if compiled.plan.describes and request.by_site:
             raise ConfigError(
-                "nothing was sent: a Table 1 has no rows by site. Ask one site alone, with --sites"
+                "The query was not sent, because a Table 1 cannot be broken down by site. To describe a"
+                " single site, use --sites."
             )
         sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
         form = QuestionForm(table.terms.name, request.sql.strip(), sites, request.purpose, request.credential)
@@ -332,10 +340,10 @@ def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer
         files = {site: _verified_file(course, answer) for site, answer in fetched.items()}
         outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
     except NodeError as exc:
-        raise unanswered(StepRefused, "the question has no result", exc) from exc
-    basis = f"The result rests on {', '.join(files)}."
+        raise unanswered(StepRefused, "The pooled query failed", exc) from exc
+    basis = f"The result is based on data from {', '.join(files)}."
     if unasked := ", ".join(member for member in table.partners if member not in sites):
-        basis += f" It has no data of {unasked}."
+        basis += f" It does not include data from {unasked}."
     notes = (basis, *cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
     return replace(outcome, result=replace(outcome.result, notes=notes))
 
@@ -375,7 +383,7 @@ def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> N
         if answer.state != "answered"
     ]
     if causes:
-        text = f"question {question.question[:16]} has no result: {asking.listed(causes)}"
+        text = f"Query {question.question[:16]} has no result: {asking.listed(causes)}."
         raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
 
 
@@ -413,16 +421,18 @@ def _begin_step(
     )
     wait_s = max(request.wait_max_s, DECISION_S)
     answer = asking.decided(
-        client, form, wait_s, lambda _, needs, __: client.warn(f"the pooling waits for {needs}")
+        client, form, wait_s, lambda _, needs, __: client.warn(f"The pooled query is waiting for {needs}.")
     )
     if answer.outcome not in asking.PERMITTED:
-        raise asking.not_permitted(form.step, answer, wait_s, "Ask again when that has arrived.")
+        raise asking.not_permitted(
+            form.step, answer, wait_s, "Run the query again once that requirement is met."
+        )
     course = Course(
         client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
     )
     recording.require_whole(course, course.permitted(question.pooled_asset, ""))
     if request.table is not None:
-        with refusing(WriteRefused, f"{request.table[0].name} is not written", answer):
+        with refusing(WriteRefused, f"{request.table[0].name} was not written", answer):
             course.require_place(request.table[1], [request.table[0]])
     course.start(course.all_permitted(), has_read=True)
     return course
@@ -434,7 +444,7 @@ def _verified_file(course: Course, answer: SiteAnswer) -> FiguresFile:
     read = course.client.read(ReadForm(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
     if not read.admitted:
         raise ReadRefused(
-            f"{answer.asset} is not read: {asking.listed(read.causes)}", read.causes, course.answer
+            f"Cannot read {answer.asset}: {asking.listed(read.causes)}.", read.causes, course.answer
         )
     try:
         return pool_client.unsealed(file, course.key_of(heading_in(file.content))) if file.is_sealed else file
@@ -447,12 +457,12 @@ def _decoded(site: str, file: FiguresFile, compiled: CompiledQuestion) -> Answer
         answer = decode_answer_file(file.content)
         require_fitting(compiled.terms, compiled.plan, answer)
     except DecodeError as exc:
-        raise _unreadable(f"the answer of {site}", str(exc)) from exc
+        raise _unreadable(f"the response from {site}", str(exc)) from exc
     return answer
 
 
 def _unreadable(what: str, reason: str) -> ReadRefused:
-    text = f"{what} cannot be pooled: {reason}. Ask the other sites alone"
+    text = f"Cannot pool {what}: {as_sentence(reason)} Run the query with only the other sites."
     return ReadRefused(text, [TermForm("data_unreadable", message=text)])
 
 
@@ -472,7 +482,7 @@ def _pool_and_record(
     except QuestionError as exc:
         raise ConfigError(str(exc)) from None
     except DecodeError as exc:
-        raise _unreadable("an answer", str(exc)) from exc
+        raise _unreadable("one of the responses", str(exc)) from exc
     version, stored = recording.record(
         course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
     )
@@ -489,7 +499,7 @@ def _pool_and_record(
 
     slot, store = request.table
     output = StagedOutput(course, store, {slot: _frame(result.table)})
-    with closing(output), refusing(WriteRefused, f"{slot.name} is not written", course.answer):
+    with closing(output), refusing(WriteRefused, f"{slot.name} was not written", course.answer):
         versions = output.write()
     for _, sentence in withheld_sentences(slot.name, versions):
         course.client.warn(sentence)

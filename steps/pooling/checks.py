@@ -45,15 +45,17 @@ WITHHELD_MAX: Final = 200
 """Lines about withheld figures that a site's own people get. The last line of a list that was cut says so."""
 _COUNTS: Final = ("rows", "values", "persons")
 _REASONS: Final = {
-    "threshold": "too few persons are behind it",
-    "values": "two persons dominate its values, nearly all values are equal, a code is rare, or sums of related"
-    " measures would reveal a small group",
-    "remainder": "with the table's total and the other groups, it would reveal a small group",
-    "earlier": "beside earlier answers, it would reveal a small group",
-    "memory": "the memory of earlier answers is lost or full, or does not recognise the table",
-    "full": "the memory, or this answer, has its most figures of this kind",
+    "threshold": "it is based on too few people",
+    "values": (
+        "two people dominate the values, nearly all values are equal, a code is rare, or sums of related"
+        " measures would reveal a small group"
+    ),
+    "remainder": "combined with the table total and the other groups, it would reveal a small group",
+    "earlier": "combined with earlier responses, it would reveal a small group",
+    "memory": "the response history is lost or full, or does not recognize the table",
+    "full": "the response history or this response has reached its limit for aggregates of this kind",
 }
-_FEWER_GROUPS: Final = "group by fewer keys or wider bins, or add a filter"
+_FEWER_GROUPS: Final = "Group by fewer keys, use wider bins, or add a filter."
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +84,7 @@ def draft_answer(
     for name in (table.terms.person, *plan.columns):
         if name in table.misfits:
             raise QuestionError(
-                f"the site cannot offer the column {name!r}: ask without it, or ask other sites"
+                f"The site cannot provide column {name!r}. Remove it from the query, or query other sites."
             )
     least = max(least, table.terms.least_group)
     checker, totals = _checker(table, memory, least, let_go=let_go), _Groups(table, table.all_rows)
@@ -98,16 +100,16 @@ def draft_answer(
     no_others = table.terms.zeros and not figures[0].grouping.small
     answer = Answer(plan, least, rows, no_others, tuple(parts), one_row_each=table.rows == table.persons)
     if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
-        raise QuestionError(f"the answer has more than {ANSWER_BYTES_MAX:,} bytes: {_FEWER_GROUPS}")
+        raise QuestionError(f"The response exceeds {ANSWER_BYTES_MAX:,} bytes. {_FEWER_GROUPS}")
     inexact = map(_inexact_lines, (answer, *map(answer.of_part, range(len(parts)))))
     small_groups = (
-        (_group_text(label), "all figures", f"withheld: the group has fewer than {least} persons")
+        (_group_text(label), "all aggregates", f"withheld: the group has fewer than {least} people")
         for grouping in groupings.values()
         for label in grouping.small
     )
     withheld = list(islice(chain(*inexact, small_groups), WITHHELD_MAX + 1))
     if len(withheld) > WITHHELD_MAX:
-        withheld[WITHHELD_MAX - 1 :] = [("further groups", "further figures", "the list ends here")]
+        withheld[WITHHELD_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
     return Draft(answer, withheld, checker.entry() if checker else b"")
 
 
@@ -168,7 +170,7 @@ class _Grouping:
         is_listed = groups.persons >= least
         listed, small = np.flatnonzero(is_listed), np.flatnonzero(~is_listed & (groups.sizes > 0))
         if len(listed) > GROUPS_MAX:
-            raise QuestionError(f"the answer has more than {GROUPS_MAX:,} groups: {_FEWER_GROUPS}")
+            raise QuestionError(f"The response has more than {GROUPS_MAX:,} groups. {_FEWER_GROUPS}")
         self.groups = (
             totals
             if groups is totals.cells and len(listed)
@@ -374,5 +376,5 @@ def _inexact_lines(answer: Answer) -> Iterator[tuple[str, str, str]]:
         for figure, cell in zip(answer.plan.figures, row.cells, strict=True):
             if isinstance(cell, Count | Withheld) and cell.cause:
                 name = f"{figure.kind} of {figure.column}" if figure.column else figure.kind
-                fate = "a range" if isinstance(cell, Count) else "withheld"
+                fate = "reported as a range" if isinstance(cell, Count) else "withheld"
                 yield _group_text(row.group), name, f"{fate}: {_REASONS[cell.cause]}"

@@ -48,23 +48,27 @@ _FUNCTIONS: Final = (
 _INSTEAD: Final = {
     **dict.fromkeys(
         ("min", "max", "arg_min", "arg_max"),
-        "it gives one person's value. Write quantile_cont(x, 0.05) or quantile_cont(x, 0.95)",
+        "It would reveal one person's value. Use quantile_cont(x, 0.05) or quantile_cont(x, 0.95) instead.",
     ),
     **dict.fromkeys(
         ("first", "last", "any_value", "list", "array_agg", "string_agg", "mode"),
-        "it gives single values. Group by the key, and write count(*)",
+        "It would reveal individual values. Group by the key and use count(*) instead.",
     ),
-    **dict.fromkeys(("count_if", "countif"), "group by the condition, and write count(*)"),
+    **dict.fromkeys(("count_if", "countif"), "Group by the condition and use count(*) instead."),
     **dict.fromkeys(
         ("corr", "covar_samp", "covar_pop", "regr_slope"),
-        "if one column is a key, group by its bins, and write avg of the other",
+        "If one of the columns is a key, group by its bins and take the avg of the other column.",
     ),
-    **dict.fromkeys(("date_part", "day", "week", "dayofweek"), "write year(x), quarter(x) or month(x)"),
-    **dict.fromkeys(("date_diff", "datediff", "age"), "the terms need the difference as a column of its own"),
-    **dict.fromkeys(("now", "today", "date"), "write a day, as in DATE '2024-01-31'"),
-    **dict.fromkeys(("rank", "row_number", "lag", "lead"), "compute it from the result"),
-    "substr": "write left(x, 3)",
-    "sd": "write stddev(x)",
+    **dict.fromkeys(
+        ("date_part", "day", "week", "dayofweek"), "Use year(x), quarter(x), or month(x) instead."
+    ),
+    **dict.fromkeys(
+        ("date_diff", "datediff", "age"), "The difference must be a separate column in the table definition."
+    ),
+    **dict.fromkeys(("now", "today", "date"), "Use a date literal instead, such as DATE '2024-01-31'."),
+    **dict.fromkeys(("rank", "row_number", "lag", "lead"), "Compute it from the query result instead."),
+    "substr": "Use left(x, 3) instead.",
+    "sd": "Use stddev(x) instead.",
 }
 
 
@@ -112,7 +116,7 @@ def compile_question(sql: str, tables: Sequence[Terms]) -> CompiledQuestion:
             return compiler.described() if select.describes else compiler.compiled()
     names = [terms.name for terms in tables]
     raise QuestionError(
-        f"the policy describes no table {select.table!r:.80}; {suggestion(select.table, names)}"
+        f"The policy does not define a table named {select.table!r:.80}. {suggestion(select.table, names)}"
     )
 
 
@@ -164,7 +168,9 @@ def _at_place(node: Node, items: Sequence[Node]) -> Node:
     if node.kind != "number":
         return node
     if node.text not in map(str, range(1, len(items) + 1)):
-        raise QuestionError(f"the SELECT has no item {node.text}: write 1 to {len(items)}")
+        raise QuestionError(
+            f"Position {node.text} is not in the SELECT list. Use a number between 1 and {len(items)}."
+        )
     return items[int(node.text) - 1]
 
 
@@ -191,7 +197,9 @@ class _Compiler:
         if groups == [ALL]:
             groups = [item for item in items if not _has_aggregate(item)]
         if any(map(_has_aggregate, (where, *groups))):
-            raise QuestionError("WHERE and GROUP BY cannot have an aggregate: compare aggregates in HAVING")
+            raise QuestionError(
+                "WHERE and GROUP BY cannot contain aggregates. To filter on an aggregate, use HAVING."
+            )
         self._group_by(list(dict.fromkeys(groups)))
         outputs = [self._pooled(item) for item in items]
         pairs = zip(select.items, outputs, strict=True)
@@ -224,7 +232,8 @@ class _Compiler:
         )
         if any(mistakes):
             raise QuestionError(
-                f"DESCRIBE takes * or bare columns, a WHERE, and one group: write {DESCRIPTION}"
+                "DESCRIBE supports only * or plain column names, an optional WHERE clause, and at most one"
+                f" GROUP BY key. For example: {DESCRIPTION}"
             )
         by, condition = tuple(group_of(node, terms) for node in groups), where_of(where, terms)
         named = [key_or_measure(terms, item.text) for item in items if item.kind == "column"]
@@ -232,7 +241,10 @@ class _Compiler:
             key for key in dict.fromkeys(named or terms.columns) if not by or grouping_of(key)[0] != by
         ]
         if not 0 < len(columns) <= DESCRIBED_MAX:
-            raise QuestionError(f"a Table 1 has 1 to {DESCRIBED_MAX} columns beside its group: name them")
+            raise QuestionError(
+                f"A Table 1 must have between 1 and {DESCRIBED_MAX} columns in addition to its grouping key."
+                " List the columns explicitly."
+            )
         parts: list[Plan] = []
         for name, (keys, figures) in groupings(terms, by, columns):
             nodes = (where, Node("column", text=name), *(groups if keys[:1] == by else ()))
@@ -248,7 +260,8 @@ class _Compiler:
         if any(statistic.function == "histogram" for statistic in self._statistics):
             if len(self._statistics) > 1:
                 raise QuestionError(
-                    "a histogram has a row for each interval: ask for other aggregates separately"
+                    "A histogram returns one row per interval, so it cannot be combined with other"
+                    " aggregates. Request them in a separate query."
                 )
             name, first = next(iter(self._figures)).column, len(self._groups)
             place = next(
@@ -260,16 +273,23 @@ class _Compiler:
 
     def _plan(self, where: Node) -> Plan:
         if not self._figures:
-            raise QuestionError("sites give only figures about groups: add an aggregate, such as count(*)")
+            raise QuestionError(
+                "Sites return only aggregates. Add an aggregate to the query, such as count(*)."
+            )
         if len(self._figures) > FIGURES_MAX:
-            raise QuestionError(f"a question has at most {FIGURES_MAX} figures: split it")
+            raise QuestionError(
+                f"A pooled query can request at most {FIGURES_MAX} aggregates. Split it into several queries."
+            )
         condition, figures = where_of(where, self._terms), tuple(self._figures)
         totals: dict[tuple[int, ...], dict[Figure, None]] = {}
         for statistic in self._statistics:
             if statistic.over is not None:
                 totals.setdefault(statistic.over, {})[figures[statistic.figure]] = None
         if len(totals) > TOTALS_MAX:
-            raise QuestionError(f"a question has at most {TOTALS_MAX} different OVER: split it")
+            raise QuestionError(
+                f"A pooled query can have at most {TOTALS_MAX} distinct OVER clauses. Split it into several"
+                " queries."
+            )
         sql = "".join([condition, *(group.sql for group in self._groups)])
         if len(sql.encode()) * (1 + len(totals)) > PLAN_BYTES_MAX:
             raise QuestionError(TOO_DEEP)
@@ -297,21 +317,27 @@ class _Compiler:
                 return self._aliases[name]
             case "name" | "qualified":
                 is_value = any(node.text in column.values for column in self._terms.columns)
-                hint = "put a value in single quotes" if is_value else suggestion(name, self._terms.names)
+                hint = (
+                    "If you meant a string value, put it in single quotes."
+                    if is_value
+                    else suggestion(name, self._terms.names)
+                )
                 raise QuestionError(
-                    f"the terms of {self._terms.name} have no column {node.text!r:.80}; {hint}"
+                    f"The definition of table {self._terms.name} has no column {node.text!r:.80}. {hint}"
                 )
             case "call" if node.text not in (*_AGGREGATES, *_FUNCTIONS):
                 instead = _INSTEAD.get(name) or suggestion(name, (*_AGGREGATES, *_FUNCTIONS))
-                raise QuestionError(f"a question cannot have the function {name!r:.80}: {instead}")
+                raise QuestionError(f"Pooled queries do not support the function {name!r:.80}. {instead}")
             case _:
                 return Node(node.kind, tuple(map(self._resolved, node.parts)), node.text)
 
     def _group_by(self, nodes: Sequence[Node]) -> None:
         if len(nodes) > KEYS_MAX:
-            raise QuestionError(f"a question groups by at most {KEYS_MAX} keys: split it")
+            raise QuestionError(
+                f"A pooled query can group by at most {KEYS_MAX} keys. Split it into several queries."
+            )
         if ALL in nodes:
-            raise QuestionError("GROUP BY has both ALL and keys: write one of them")
+            raise QuestionError("GROUP BY cannot combine ALL with explicit keys. Use one or the other.")
         for node in (node for node in nodes if node.texts("column")):
             try:
                 self._groups.append(group_of(node, self._terms))
@@ -348,10 +374,14 @@ class _Compiler:
                 return self._outputs[node.text.casefold()]
             case "column":
                 is_key = key_or_measure(self._terms, node.text).key
-                instead = "add it to GROUP BY" if is_key else f"write avg({node.text})"
-                raise QuestionError(f"{node.text} is neither a group nor within an aggregate: {instead}")
+                instead = "Add it to GROUP BY." if is_key else f"Use an aggregate such as avg({node.text})."
+                raise QuestionError(
+                    f"{node.text} must appear in GROUP BY or inside an aggregate function. {instead}"
+                )
             case "star" | "all" | "distinct":
-                raise QuestionError("sites give no rows: select keys and aggregates, such as count(*)")
+                raise QuestionError(
+                    "Sites do not return individual rows. Select keys and aggregates, such as count(*)."
+                )
             case _:
                 return Node(node.kind, tuple(map(self._pooled, node.parts)), node.text)
 
@@ -364,18 +394,23 @@ class _Compiler:
             case Node("call", (Node("call", _, "count" | "sum") as inner,), "sum"):
                 statistic = self._statistic(inner)
             case _:
-                raise QuestionError(f"OVER takes only the sum of a count or of a sum: {SHARE}")
+                raise QuestionError(
+                    f"OVER can be used only with the sum of a count or the sum of a sum. {SHARE}"
+                )
         if statistic.figure == self._figures.get(Figure("persons")):
             raise QuestionError(
-                "a person can be in several groups, so distinct persons have no total: write sum(count(*)) OVER (),"
-                " or count the persons in a question without GROUP BY"
+                "Distinct counts of people cannot be totaled, because one person can belong to several"
+                " groups. Use sum(count(*)) OVER (), or count people in a separate query without GROUP BY."
             )
         if self._select.having != TRUE:
             raise QuestionError(
-                "a total cannot follow HAVING: move the condition to WHERE, or filter the result"
+                "OVER cannot be combined with HAVING. Move the condition to WHERE, or filter the result"
+                " afterward."
             )
         if not set(partition) <= set(self._grouped):
-            raise QuestionError("PARTITION BY takes only groups of the question: write them as in GROUP BY")
+            raise QuestionError(
+                "PARTITION BY accepts only the query's grouping keys. Write them exactly as in GROUP BY."
+            )
         over = tuple(sorted(set(map(self._grouped.index, partition))))
         return statistic if len(over) == len(self._groups) else replace(statistic, over=over)
 
@@ -409,21 +444,23 @@ class _Compiler:
             case _, (Node("distinct"), *_):
                 persons = f"count(DISTINCT {person})" if person else "count(*)"
                 raise QuestionError(
-                    f"distinct values cannot be pooled: group by the key, or count persons with {persons}"
+                    "Distinct values cannot be pooled across sites. Group by the key instead, or count"
+                    f" people with {persons}."
                 )
             case "count", (Node("column", _, name),):
                 return Statistic(
                     function, self._place(Figure("values", key_or_measure(self._terms, name).name))
                 )
             case "histogram", (Node("column", _, name),):
-                return Statistic(function, self._bins(name, "a histogram"))
+                return Statistic(function, self._bins(name, "A histogram"))
             case "median", (Node("column", _, name),):
                 return self._quantile(name, Fraction(1, 2))
             case "quantile_cont" | "quantile_disc", (Node("column", _, name), Node("number", _, share)):
                 return self._quantile(name, Fraction(share))
             case "quantile_cont" | "quantile_disc", _:
                 raise QuestionError(
-                    f"{function} takes a bare column and one share: write {function}(x, 0.25)"
+                    f"{function} requires a plain column name and a single quantile, such as {function}(x,"
+                    " 0.25)."
                 )
             case _, (Node("column", _, name),):
                 total = self._place(Figure("sum", self._measure(name).name))
@@ -432,27 +469,29 @@ class _Compiler:
                 )
             case _:
                 raise QuestionError(
-                    f"{function} takes one bare column, because an expression could single out a person: calculate"
-                    f" outside, as in {function}(x) / 7, or group by the condition"
+                    f"{function} accepts only a single plain column, because an expression could single out"
+                    f" a person. Do the arithmetic outside the aggregate, as in {function}(x) / 7, or group"
+                    " by the condition."
                 )
 
     def _measure(self, name: str) -> Column:
         column = key_or_measure(self._terms, name)
         if not column.measure:
-            raise QuestionError(f"{name} is a key, and not a measure: group by it, and write count(*)")
+            raise QuestionError(f"{name} is a key, not a measure. Group by it and use count(*) instead.")
         return column
 
     def _bins(self, name: str, what: str) -> int:
         if not self._measure(name).edges:
             raise QuestionError(
-                f"{what} needs bins, and the terms give {name} none: write avg({name}), or add bins to the policy"
+                f"{what} requires bins, but the table definition has none for {name}. Use avg({name})"
+                " instead, or add bins to the policy."
             )
         return self._place(Figure("bins", name))
 
     def _quantile(self, name: str, share: Fraction) -> Statistic:
-        place = self._bins(name, "a quantile")
+        place = self._bins(name, "A quantile")
         if not 0 < share < 1:
             raise QuestionError(
-                "the share of a quantile lies above 0 and below 1: write 0.05 or 0.95 for the ends"
+                "A quantile must be strictly between 0 and 1. To approximate the extremes, use 0.05 or 0.95."
             )
         return Statistic("quantile", place, share)

@@ -65,13 +65,13 @@ def fit(
     mappings = {name.casefold(): mapping for name, mapping in values.items()}
     for name in terms.names:
         column, source = terms.column(name), site_name(table, name, columns)
-        leave_out = f", or leave the column out with {_flag('without', name)}" if column else ""
+        leave_out = f" Alternatively, exclude the column with {_flag('without', name)}." if column else ""
         if source is None:
             yours = _likely_name(name, table.column_names)
             misfits[name] = (
-                f"The table has no single column {_mapped_name(name, columns)!r}:"
-                f" name yours with {_flag('column', f'{name}={yours}')}{leave_out}."
-                f" It has {_excerpt(table.column_names, _SHOWN_NAMES)}."
+                f"Column {_mapped_name(name, columns)!r} is missing from the table or is ambiguous. Map one"
+                f" of your columns to it with {_flag('column', f'{name}={yours}')}.{leave_out} The table's"
+                f" columns are {_excerpt(table.column_names, _SHOWN_NAMES)}."
             )
             continue
         cells = decoded(without_views(table.select([source])).column(0))
@@ -85,12 +85,10 @@ def fit(
             if column and column.type == "date" and has_zone(cells):
                 zoned.append(source)
         except _MisfitError as exc:
-            misfits[name] = f"The column {source!r} {exc}{leave_out}."
+            misfits[name] = f"Column {source!r} {exc}.{leave_out}"
         except pa.ArrowException:
             wanted = column.type if column else "text"
-            misfits[name] = (
-                f"The column {source!r} has the type {cells.type}: convert it to {wanted}{leave_out}."
-            )
+            misfits[name] = f"Column {source!r} has type {cells.type}. Convert it to {wanted}.{leave_out}"
     return FittedColumns(fitted.replace_schema_metadata(None) if sources else fitted, sources, misfits, zoned)
 
 
@@ -152,7 +150,7 @@ def _person_ids(cells: Any) -> Any:
         cells = pa.array([str(value) if value else None for value in cells.to_pylist()], pa.string())
     ids = _without_zero_fraction(without_placeholders(as_text(cells)))
     if 0 < len(ids) == ids.null_count:
-        raise _MisfitError("is empty, so persons cannot be counted: fill it with their ids")
+        raise _MisfitError("is empty, so people cannot be counted. Fill it with person IDs")
     return ids
 
 
@@ -171,8 +169,9 @@ def _fit_column(cells: Any, column: Column, zone: str, mapping: Mapping[str, str
         _code_cure(column, cells, typed, mapping) if column.type == "integer" else _value_cure(column, others)
     )
     raise _MisfitError(
-        f"has {_excerpt(others)}, but the terms list {_excerpt(list(column.values), _SHOWN_NAMES)}:"
-        f" have the inviter add yours to the terms, or {cure}"
+        f"contains {_excerpt(others)}, but the table definition allows only"
+        f" {_excerpt(list(column.values), _SHOWN_NAMES)}. Ask the member who invited you to add your values"
+        f" to the definition, or {cure}"
     )
 
 
@@ -199,14 +198,19 @@ def _code_cure(column: Column, cells: Any, typed: Any, mapping: Mapping[str, str
 
     if all((not is_mapped, [code + shift for code in codes] == listed)):
         shifted = {spelling: code + shift for spelling, code in own.items()}
-        return f"map all your codes. If they mean the same in the same order, add {flags(shifted)}"
+        return (
+            f"map all of your codes. If they have the same meanings in the same order, add {flags(shifted)}"
+        )
     if any((is_mapped, set(listed) <= set(codes))):
         further = [spelling for spelling, code in own.items() if code not in listed]
         return (
-            f"map them with {flags(dict.fromkeys(further, 'THEIRS'))}."
-            f" If they stand for missing values, add {flags(dict.fromkeys(further, ''))}"
+            f"map them with {flags(dict.fromkeys(further, 'THEIRS'))}. If they represent missing values, add"
+            f" {flags(dict.fromkeys(further, ''))}"
         )
-    return f"map each of your codes by its meaning, with {flags(dict.fromkeys(own, 'THEIRS'))}"
+    return (
+        "map each of your codes to the code with the same meaning, using"
+        f" {flags(dict.fromkeys(own, 'THEIRS'))}"
+    )
 
 
 def _excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
@@ -241,8 +245,8 @@ def _require(fits: Any, cells: Any, column: Column, wanted: str) -> None:
         flag = _flag("value", f"{column.name}:{others[0]}=")
         mapping = _flag("value", f"{column.name}:{others[0]}=THEIRS")
         raise _MisfitError(
-            f"has {_excerpt(others)}, but the terms want {wanted}: correct the table, map a value with {mapping},"
-            f" or make a value missing with {flag}"
+            f"contains {_excerpt(others)}, but the table definition requires {wanted}. Correct the table,"
+            f" map a value with {mapping}, or treat a value as missing with {flag}"
         )
 
 
@@ -274,7 +278,7 @@ def _numbers(texts: Any, column: Column) -> Any:
     places = column.places if column.type == "decimal" else 0
     end = 10.0 ** (18 - places) if column.type == "decimal" else 2.0**63
     _require(pc.less_equal(pc.abs(floats), end), texts, column, f"numbers below {end:.0f}")
-    wanted = f"at most {places} decimal places" if places else "whole numbers"
+    wanted = f"at most {places} decimal places" if places else "integers"
     _require(pc.or_(pc.equal(floats, 0), pc.greater(pc.abs(floats), 1e-10)), texts, column, wanted)
     exact = texts.cast(pa.decimal256(76, 50))
     _require(pc.equal(exact, pc.round(exact, places)), texts, column, wanted)
@@ -287,16 +291,17 @@ def _dates(texts: Any, column: Column) -> Any:
     days = pc.replace_substring_regex(days, r"^((?:19|20)\d\d)(\d\d)(\d\d)$", r"\1-\2-\3")
     days = pc.replace_substring_regex(days, r"^(\d\d?)\.(\d\d?)\.(\d{4})$", r"\3-\2-\1")
     is_date = pc.match_substring_regex(days, rf"^\d{{4}}-\d\d?-\d\d?$|{_YEAR_LAST}")
-    _require(is_date, texts, column, "dates such as 2024-01-31, with all four digits of the year")
+    _require(is_date, texts, column, "dates with a four-digit year, such as 2024-01-31")
     readings: list[Any] = []
     for order in (r"\3-\2-\1", r"\3-\1-\2"):
         ordered = pc.replace_substring_regex(days, _YEAR_LAST, order)
         with contextlib.suppress(pa.ArrowInvalid):
             readings.append(pc.replace_substring_regex(ordered, r"-(\d)\b", r"-0\1").cast(pa.date32()))
     if not readings:
-        raise _MisfitError("has a day that the calendar lacks: correct it, and write dates as 2024-01-31")
+        raise _MisfitError("contains a date that does not exist. Correct it, and use the format 2024-01-31")
     if not readings[0].equals(readings[-1]):
         raise _MisfitError(
-            "has dates that may begin with the day or with the month: write them as 2024-01-31"
+            "contains ambiguous dates that could be either day-first or month-first. Use the format"
+            " 2024-01-31"
         )
     return readings[0]

@@ -42,8 +42,8 @@ _BINS: Final = {
     "boolean": "NOT {0}",
 }
 _CONSTANTS: Final = {
-    "text": "a text in single quotes",
-    "date": "a day, as in DATE '2024-01-31'",
+    "text": "a string in single quotes",
+    "date": "a date such as DATE '2024-01-31'",
     "boolean": "TRUE or FALSE",
 }
 
@@ -52,9 +52,9 @@ def suggestion(name: str, known: Sequence[str]) -> str:
     """The name that was probably meant, or the first known names."""
     folded = {other.casefold()[:64]: other for other in known[:_COMPARED_MAX]}
     if near := get_close_matches(name.casefold()[:64], folded, 1):
-        return f"did you mean {folded[near[0]]}?"
-    more = " and more" if len(known) > _NAMED_MAX else ""
-    return f"there are {', '.join(known[:_NAMED_MAX]) or 'none'}{more}"
+        return f"Did you mean {folded[near[0]]}?"
+    more = ", and others" if len(known) > _NAMED_MAX else ""
+    return f"Available: {', '.join(known[:_NAMED_MAX]) or 'none'}{more}."
 
 
 def key_or_measure(terms: Terms, name: str) -> Column:
@@ -62,20 +62,22 @@ def key_or_measure(terms: Terms, name: str) -> Column:
     if column := terms.column(name):
         return column
     raise QuestionError(
-        f"{name} identifies a person: write count(DISTINCT {name}) for persons, or count(*) for rows"
+        f"{name} identifies individuals, so it can only be counted. Use count(DISTINCT {name}) to count"
+        " people, or count(*) to count rows."
     )
 
 
 def group_of(node: Node, terms: Terms) -> Group:
-    return _Key(node, terms, "a group", "group by each key separately").value(node)
+    return _Key(node, terms, "GROUP BY expression", "Group by each key separately.").value(node)
 
 
 def where_of(node: Node, terms: Terms) -> str:
     """The filter, which is empty if all rows count."""
-    instead = "compare each key with constants, and join different keys by AND. For OR, group by both keys"
-    return " AND ".join(
-        _Key(part, terms, "a condition", instead).condition(part) for part in _conjuncts(node)
+    instead = (
+        "Compare each key with constants, and combine conditions on different keys with AND. Instead of OR,"
+        " group by both keys."
     )
+    return " AND ".join(_Key(part, terms, "condition", instead).condition(part) for part in _conjuncts(node))
 
 
 def _conjuncts(node: Node) -> Iterator[Node]:
@@ -92,21 +94,25 @@ class _Key:
         columns = [key_or_measure(terms, name) for name in node.texts("column")]
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
-            raise QuestionError(f"{what} has exactly one key, and this one has {names}: {instead}")
+            raise QuestionError(
+                f"Each {what} must reference exactly one key, but this one references {names}. {instead}"
+            )
         self._column, self._sql = columns[0], quoted(columns[0].name)
 
     def _refusal(self) -> QuestionError:
         name, edges = self._column.name, self._column.cutoffs
         if not self._column.key:
-            instead = "add edges to its terms"
+            instead = "add `edges` to its definition"
             if edges:
-                instead = f"compare it by >= or < with {' or '.join(edges)}"
+                instead = f"compare it with {' or '.join(edges)} using >= or <"
             return QuestionError(
-                f"{name} is a measure, and its values stay hidden: write {name} IS NOT NULL, or {instead}"
+                f"{name} is a measure, so its individual values cannot be used for grouping or filtering."
+                f" Use {name} IS NOT NULL, or {instead}."
             )
         return QuestionError(
-            f"sites do not compute this expression over {name}: write {name}, {_BINS[self._column.type].format(name)},"
-            " or a CASE that compares it with constants"
+            f"Sites do not support this expression on {name}. Use {name},"
+            f" {_BINS[self._column.type].format(name)}, or a CASE expression that compares it with"
+            " constants."
         )
 
     def value(self, node: Node) -> Group:
@@ -203,7 +209,8 @@ class _Key:
             types.discard("integer")
         if len(types) != 1:
             raise QuestionError(
-                f"the values for {self._column.name} need one type: write all as texts, or all as numbers"
+                f"All result values in the expression on {self._column.name} must have the same type. Use"
+                " only strings or only numbers."
             )
         result = types.pop()
         form = {"float": "CAST({} AS DOUBLE)", "integer": "CAST({} AS BIGINT)"}.get(result, "{}")
@@ -241,7 +248,7 @@ class _Key:
             case _:
                 value = self.value(node)
         if value.type != "boolean":
-            raise QuestionError(f"{self._column.name} is not a boolean: compare it with a constant")
+            raise QuestionError(f"{self._column.name} is not a boolean. Compare it with a constant.")
         return value.sql
 
     def _prefix(self, operand: Group, pattern: Node) -> str:
@@ -250,7 +257,8 @@ class _Key:
             raise self._refusal()
         if not re.fullmatch("[^%_]+%", prefix):
             raise QuestionError(
-                "LIKE takes only a beginning, as in LIKE 'I2%': otherwise list the values with IN"
+                "LIKE supports only prefix patterns, such as LIKE 'I2%'. For anything else, list the values"
+                " with IN."
             )
         return f"starts_with({operand.sql}, {literal(prefix[:-1])})"
 
@@ -285,14 +293,14 @@ class _Key:
         for text in texts:
             if text not in listed:
                 raise QuestionError(
-                    f"{column.name} has no value {text!r:.80}; {suggestion(text, column.values)}"
+                    f"{text!r:.80} is not a valid value for {column.name}. {suggestion(text, column.values)}"
                 )
 
     def _constant(self, node: Node, wanted: ColumnType) -> str:
         match wanted, node:
             case _, Node("null"):
                 raise QuestionError(
-                    f"a comparison with NULL is never true: write {self._column.name} IS NULL"
+                    f"A comparison with NULL is never true. Use {self._column.name} IS NULL instead."
                 )
             case "text", Node("string", _, text):
                 return text
@@ -306,8 +314,10 @@ class _Key:
                     return number
             case _:
                 pass
-        instead = _CONSTANTS.get(wanted, "a number of at most 18 digits")
-        raise QuestionError(f"a constant for {self._column.name} does not fit: write {instead}")
+        instead = _CONSTANTS.get(wanted, "a number with at most 18 digits")
+        raise QuestionError(
+            f"A constant compared with {self._column.name} is not valid for that column. Use {instead}."
+        )
 
 
 @lru_cache(maxsize=64)

@@ -16,6 +16,9 @@ Array: TypeAlias = Any
 """An array of numpy."""
 Unit: TypeAlias = Literal["rows", "persons", "values"]
 Range: TypeAlias = tuple[int, int | None, Cause]
+_SUM_FAMILY: Final = "sum of"
+_BINS_FAMILY: Final = "bins of"
+"""Prefixes of family names. They are identifiers stored in the memory, not messages, so they must never change."""
 COUNTS: Final = "counts"
 """The family of all counts of rows and persons. Each measure has families of its own."""
 _PIECE: Final = 16_384
@@ -32,7 +35,7 @@ class Kind(NamedTuple):
         if self.unit != "values":
             return layer.families == self.families and self.unit in ("rows", layer.unit)
         # Its runs of bins have no amounts, and enter no span.
-        of_bins = (family.replace("sum of", "bins of", 1) for family in self.families if layer.amounts)
+        of_bins = (family.replace(_SUM_FAMILY, _BINS_FAMILY, 1) for family in self.families if layer.amounts)
         return not {*self.families, *of_bins}.isdisjoint(layer.families)
 
 

@@ -41,6 +41,7 @@ def require_same_zeros(table: Table, permitted: PermittedOutput) -> None:
             absent = padded.filter(pc.invert(pc.is_in(padded, value_set=ids)))
             if stays(absent).false_count:
                 raise ConfigError(
-                    f"the list {change.amount} has an id that the column {change.column} has with other leading"
-                    " zeros, so that person would stay. Write the ids alike in both, as text"
+                    f"An ID in the list {change.amount} appears in column {change.column} with a different"
+                    " number of leading zeros, so that person would not be excluded. Store the IDs as"
+                    " strings, in the same format in both places."
                 )

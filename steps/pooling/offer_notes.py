@@ -20,9 +20,11 @@ def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> I
     ]
     if keys := [column.name for column in columns if column.key and _has_small_group(table, column, least)]:
         yield (
-            f"Fewer than {least} persons lack a value, or have a rare one, in: {', '.join(keys)}. A query grouped by"
-            " such a key can also lose its next smallest group. Fix any gaps or typos before the first query."
-            " Askers can learn these persons' other keys, so use --without to keep a rare diagnosis private."
+            f"These keys have a value (or a missing value) that is shared by fewer than {least} people:"
+            f" {', '.join(keys)}. A query that groups by such a key may also have its next smallest group"
+            " withheld. Fix any missing values or typos before the first query. Requesters can infer these"
+            " people's values for other keys, so use --without to keep a column such as a rare diagnosis"
+            " private."
         )
     offered, reported = [column.name for column in columns], set[str]()
     for name in (name for name in offered if name in table.measures and name not in reported):
@@ -30,9 +32,10 @@ def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> I
             related = [other for other in offered if other in table.relations.find_related(name)]
             reported.update(related)
             yield (
-                f"These columns are linearly related: {', '.join(related)}. If their sums would differ by fewer than"
-                f" {least} persons, for example because of a dropout, the sum and mean requested last are withheld."
-                " To avoid that, offer only rows that have all of these values."
+                f"These columns are linearly related: {', '.join(related)}. If their sums would differ by"
+                f" the values of fewer than {least} people, for example because of a dropout, the most"
+                " recently requested sum and mean are withheld. To avoid this, offer only rows that have"
+                " values in all of these columns."
             )
 
 

@@ -11,11 +11,12 @@ from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, written_table
 from comity.steps.tables.csv_normalizing import NOTHING, NUMBERS, uniform_csv
-from comity.steps.tables.formats import CsvSettings, UnwritableError, unwritable
+from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import pc, schema_metadata
 
 _CURE: Final = (
-    "save it as Parquet, or as CSV in UTF-8 with commas, decimal points and the names in the first line"
+    "Save the file as Parquet, or as UTF-8 CSV with comma separators, decimal points, and column names in"
+    " the first line."
 )
 _TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
@@ -35,21 +36,21 @@ def read_offered(path: Path, encoding: str = "") -> Table:
             return written_table(data, "parquet")
         return _csv_table(data, CsvSettings(encoding=encoding))
     except OSError as exc:
-        raise ConfigError(f"{path} cannot be read: {exc.strerror}. Name a CSV or Parquet file") from exc
+        raise ConfigError(f"Cannot read {path}: {exc.strerror}. Specify a CSV or Parquet file.") from exc
+    except FileFormatError as exc:
+        # The encoding is the only reader setting that an offer supports.
+        advice = {"": exc.advice, "encoding": "Specify the file's encoding with --encoding."}
+        raise ConfigError(f"{path}: {exc.problem} {advice.get(exc.setting, _CURE)}".rstrip()) from None
     except UnwritableError as exc:
-        # An offer has no other setting of those that the reader suggests.
-        problem = str(exc).replace("set `encoding` to", "add --encoding with")
-        problem = re.sub(r"(:|, or) (for a CSV file, )?set `.*", f": {_CURE}", problem)
-        problem = re.sub("^the CSV file is not a table: it is (?=an? )", "the file is ", problem)
-        raise ConfigError(f"{path}: {problem}") from None
+        raise ConfigError(f"{path}: {exc}") from None
 
 
 def assumed_encoding(table: Table) -> list[str]:
     """A sentence if `read_offered` had to assume the encoding of this table's file."""
     encoding = schema_metadata(table.schema).get(_ASSUMED, b"").decode(errors="replace")
     sentence = (
-        f"The file is not UTF-8, so Comity assumed the encoding {encoding}. If it has another one, add --encoding,"
-        " as in `--encoding cp1250` for Central European Windows."
+        f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"
+        " specify it with --encoding, such as `--encoding cp1250` for Central European Windows."
     )
     return [sentence] if encoding else []
 
@@ -57,19 +58,14 @@ def assumed_encoding(table: Table) -> list[str]:
 def _csv_table(data: bytes, settings: CsvSettings) -> Table:
     try:
         uniform = uniform_csv(data, settings)
-    except UnwritableError as exc:
-        if settings.encoding and "set `encoding`, such as" in str(exc):
-            raise unwritable(
-                "not_a_table", re.sub(", such as.*", " to the file's encoding", str(exc))
-            ) from None
-        if encoding := re.search(r'`encoding = "([\w-]+)"`', str(exc)):
-            table = _csv_table(data, replace(settings, encoding=encoding[1]))
-            return table.replace_schema_metadata({**schema_metadata(table.schema), _ASSUMED: encoding[1]})
-        if "leave out `encoding`" in str(exc):
-            return _csv_table(data, replace(settings, encoding=""))
-        if header := re.search(r"does not have the names: set `header = (\d+)`", str(exc)):
-            return _csv_table(data, replace(settings, header=int(header[1])))
-        if "set `decimal" not in str(exc):
+    except FileFormatError as exc:
+        if exc.retry is not None:
+            table = _csv_table(data, exc.retry)
+            if exc.setting != "encoding" or not exc.retry.encoding:
+                return table
+            metadata = {**schema_metadata(table.schema), _ASSUMED: exc.retry.encoding}
+            return table.replace_schema_metadata(metadata)
+        if exc.setting != "decimal":
             raise
         table = _evident_reading(*(_csv_table(data, replace(settings, decimal=sign)) for sign in ".,"))
         if table is None:
@@ -77,7 +73,9 @@ def _csv_table(data: bytes, settings: CsvSettings) -> Table:
         return table
     table = written_table(uniform, "csv")
     if _TOTAL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
-        raise unwritable("not_a_table", "the last row holds totals, which would count twice: delete it")
+        raise unwritable(
+            "not_a_table", "The last row contains totals, which would be counted twice. Delete that row."
+        )
     if _writes_missing_as_na(data, table):
         return written_table(_BARE_NA.sub(rb"\1", uniform), "csv")
     return table

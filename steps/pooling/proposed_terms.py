@@ -80,7 +80,7 @@ def propose_table(sample: Any, person: str, personal: Mapping[str, str]) -> Prop
     folded = [name.casefold() for name in sample.column_names]
     for name in folded:
         if folded.count(name) > 1:
-            raise ConfigError(f"two columns are named {name!r:.80}, apart from letter case: rename one")
+            raise ConfigError(f"Two columns are named {name!r:.80}, ignoring case. Rename one of them.")
     proposed = ProposedTable(_named_person(sample, person) if person else _guessed_person(sample, personal))
     persons = pa.array(range(len(sample)))
     if proposed.person:
@@ -134,8 +134,9 @@ def _guessed_person(sample: Any, personal: Mapping[str, str]) -> str | None:
     repeating = (name for name in possible if _count_distinct(sample[name]) < len(sample[name].drop_null()))
     if unclear := likely or list(repeating):
         raise ConfigError(
-            f"{' or '.join(unclear)} may identify a person, and the least group counts persons. Name the column with"
-            f" --person COLUMN, or write --person {EACH_ROW} if each row is another person"
+            f"{' or '.join(unclear)} may identify a person. Because the minimum group size counts people,"
+            f" specify the person ID column with --person COLUMN, or use --person {EACH_ROW} if each row is"
+            " a different person."
         )
     return next((name for name in names if name.lower() == "id"), None)
 
@@ -212,7 +213,7 @@ def _unfit_values(pairs: Any, column_type: str) -> str:
     if not len(values):
         return "no values"
     if not column_type:
-        return "values of another type"
+        return "an unsupported type"
     distinct = _count_distinct(values)
     if column_type == "text":
         is_long = pc.mean(pc.utf8_length(values)).as_py() > _CATEGORY_CHARS_MAX

@@ -38,12 +38,18 @@ def require_whole(course: Course, output: PermittedOutput, met: Sequence[TermFor
     """
     answer = course.answer
     if answer.way != "staged" or answer.apart:
-        text = f"the step would be kept apart, and its figures could not be used: {answer.way_reason}"
+        text = (
+            "The step's output would be kept separate from production data, so its aggregates could not be"
+            f" used: {answer.way_reason}"
+        )
         raise StepRefused(text, [TermForm("way_not_possible", message=text)], answer)
     applied = [(term.code, term.parameters) for term in met if term.code in VALUE_OBLIGATIONS]
     unmet = [term for term in output.obligations if (term.code, term.parameters) not in applied]
     if unmet or not output.all_columns:
-        text = f"rules restrict {output.asset}, and figures are made whole or not at all: {listed(answer.causes)}"
+        text = (
+            f"The policy restricts {output.asset}, but aggregates cannot be partially withheld once they are"
+            f" computed: {listed(answer.causes)}."
+        )
         raise StepRefused(text, answer.causes, answer)
 
 

@@ -115,7 +115,7 @@ def result_table(
     """
     pooled = pool_answers(compiled.terms, answers, missing)
     if pooled.plan != compiled.plan:
-        raise QuestionError("the sites have answered another question: ask again")
+        raise QuestionError("The sites responded to a different query. Run the query again.")
     if compiled.plan.describes:
         return _table_one(compiled, pooled)
     groups = [row.group for row in pooled.rows]
@@ -253,7 +253,7 @@ def _run_query(compiled: CompiledQuestion, inputs: Sequence[Sequence[object]]) -
         except duckdb.Error as exc:
             problem = column_spelled(str(exc).partition("\n")[0].partition(". You might")[0][:200])
             raise QuestionError(
-                f"an expression of the question cannot be computed ({problem}): correct it"
+                f"Cannot evaluate an expression in the query ({problem}). Correct the expression."
             ) from exc
         return pa.RecordBatchReader.from_stream(database.table("result")).read_all()
 
@@ -321,24 +321,39 @@ def _notes(
     if any(statistic.function == "quantile" for statistic in compiled.statistics):
         yield QUANTILES_NOTE
     if compiled.is_histogram:
-        yield "Sites round the counts of bins, and join thin bins. The intervals are those that all sites have."
+        yield (
+            "Sites round bin counts and merge sparse bins. The intervals shown are those that all sites"
+            " have in common."
+        )
     if any(_NOT_COMPUTED in row for row in texts):
-        yield "An expression is not computed from a range, or from figures that rest on different sites."
+        yield (
+            "Expressions are not computed from ranges, or from aggregates that are based on different sets"
+            " of sites."
+        )
     if not all(row["is_sure"] for row in rows):
-        yield "HAVING could not be decided for a range or a withheld figure. Such rows stay, and are not exact."
+        yield (
+            "HAVING could not be evaluated for some ranges or withheld aggregates. Those rows are included"
+            " and marked as not exact."
+        )
     nodes = (node for node, _ in compiled.order)
     keys = (pair for node in nodes for row in pooled.rows for pair in _cells_of(compiled, node, row.cells))
     asked = len(pooled.sites) + len(pooled.missing)
     if not all(len(cell.sites) == asked and _value(compiled, key, cell).is_known for key, cell in keys):
-        yield "ORDER BY uses figures that are not exact, and the lower bound of a range. The true order may differ."
+        yield (
+            "ORDER BY uses aggregates that are not exact, and sorts each range by its lower bound."
+            " The true order may differ."
+        )
 
 
 def require_result_path(path: Path) -> None:
     """Raises: ConfigError: `write_result` does not know the suffix, or the folder does not exist."""
     if path.suffix.lower() not in (".csv", ".parquet"):
-        raise ConfigError(f"{path}: a result is CSV or Parquet. End the name with .csv or .parquet")
+        raise ConfigError(
+            f"{path}: Results can be saved only as CSV or Parquet. Use a file name that ends in .csv or"
+            " .parquet."
+        )
     if not path.parent.is_dir():
-        raise ConfigError(f"{path}: the folder does not exist. Create it, or name another file")
+        raise ConfigError(f"{path}: The directory does not exist. Create it, or specify a different path.")
 
 
 def write_result(result: ResultTable, path: Path) -> None:
@@ -357,7 +372,7 @@ def write_result(result: ResultTable, path: Path) -> None:
             os.fsync(file.fileno())
         draft.replace(path)
     except OSError as exc:
-        raise ConfigError(f"{path} cannot be written: {exc.strerror}. Name another file") from exc
+        raise ConfigError(f"Cannot write {path}: {exc.strerror}. Specify a different path.") from exc
     finally:
         with suppress(OSError):
             draft.unlink()

@@ -70,8 +70,9 @@ TABLES_KEPT: Final = 4
 NICENESS: Final = 5
 """The node's votes come before the figures."""
 _LACKS_CUT: Final = (
-    "A data cut needs a table with rows, and a memory that recognises them. No answer leaves until you accept the loss"
-    " of the memory, or offer the table without --cut."
+    "A data cut requires a non-empty table whose rows the response history recognizes. No responses will be"
+    " sent until you accept the loss of the response history with --accept-loss, or offer the table without"
+    " --cut."
 )
 _POSITION: Final = "comity_row_position"
 
@@ -148,11 +149,16 @@ class SiteRunner(Runner):
         empty = [
             name for name, filled in table.filled.items() if not filled.any() if name not in data.form.lacks
         ]
-        notes = [f"The column {name} is empty, so no figure about it leaves." for name in empty if table.rows]
+        notes = [
+            f"Column {name} is empty, so no aggregates will be returned for it."
+            for name in empty
+            if table.rows
+        ]
         return Done(
             misfits=[*misfits, _LACKS_CUT] if table.lacks_cut else misfits,
             message=binary
-            and f"No sum or mean of {binary} leaves: with only two values, that would be a count",
+            and f"Sums and means are not returned for {binary}, because the sum of a column with only two"
+            " distinct values is equivalent to a count.",
             assumptions=[
                 *table.assumptions,
                 *notes,
@@ -202,7 +208,7 @@ class SiteRunner(Runner):
         data = job.data
         plan = compile_question(job.sql, [data.terms]).plan
         if lacking := set(plan.columns).intersection(data.form.lacks):
-            raise QuestionError(f"it does not offer the column {min(lacking)}")
+            raise QuestionError(f"The site does not offer column {min(lacking)}.")
         output = recording.output_form(
             job.asset, ANSWER_TYPE, plan, data.form.columns if data.is_governed else {}
         )
@@ -258,9 +264,11 @@ class SiteRunner(Runner):
         if answer.outcome in asking.UNDECIDED and not answer.needs:
             answer = self._client.step(answer.intent, asking.WAIT_SLICE_S)
         if answer.outcome not in asking.GOES_AHEAD:
-            raise asking.not_permitted(step.step, answer, asking.FIRST_WAIT_S, "Then it can go on.")
+            raise asking.not_permitted(
+                step.step, answer, asking.FIRST_WAIT_S, "It can continue once that requirement is met."
+            )
         if causes := [cause for output in answer.left_out for cause in output.causes]:
-            raise StepRefused(f"step {step.step} is refused: {asking.listed(causes)}", causes, answer)
+            raise StepRefused(f"Step {step.step} was refused: {asking.listed(causes)}.", causes, answer)
         assets = {output.asset for output in step.outputs}
         course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
         for asset in assets - {_extract_name(data)}:
@@ -274,7 +282,9 @@ class SiteRunner(Runner):
         if data.table is not None:
             return data.table.columns
         if (version := actuation_beside(Path(data.form.file))) is not None:
-            raise ConfigError(f"{data.form.file} is a version of {version.asset} by now: offer it again")
+            raise ConfigError(
+                f"{data.form.file} is now a recorded version of {version.asset}. Offer it again."
+            )
         known = (loaded.columns for loaded in self._loaded.values() if loaded.stamp == data.stamp)
         return next(known, None) or list(self._read_file(data).column_names)
 

@@ -251,7 +251,9 @@ class SiteTable:
             results = pa.table(self._database.from_arrow(pa.table(arguments)).project(sql).arrow())
         except (duckdb.Error, pa.ArrowException, OSError):
             # DuckDB's message may quote a value.
-            raise QuestionError("a filter or a group cannot be computed: write it more simply") from None
+            raise QuestionError(
+                "The site could not evaluate a filter or GROUP BY expression. Simplify the expression."
+            ) from None
         return results.column(0).combine_chunks(), places
 
 

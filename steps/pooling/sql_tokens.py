@@ -22,10 +22,13 @@ NEGATIONS_MAX: Final = 64
 CALL: Final = "call_"
 """The prefix that hides a function's name from sqlglot."""
 EXAMPLE: Final = "SELECT ward, count(*) FROM visits GROUP BY ALL"
-ONE_TABLE: Final = "ask one SELECT about one table. A site joins its tables before it offers them"
+ONE_TABLE: Final = "Use a single SELECT on a single table. Sites must join their tables before offering them."
 DESCRIPTION: Final = "DESCRIBE SELECT age, ward FROM visits GROUP BY sex"
-SHARE: Final = "write a share as in count(*) / sum(count(*)) OVER (), or with OVER (PARTITION BY sex)"
-TOO_DEEP: Final = "the question is too long or too deeply nested: split it into several questions"
+SHARE: Final = (
+    "To compute a proportion, use count(*) / sum(count(*)) OVER (), optionally with a partition such as"
+    " OVER (PARTITION BY sex)."
+)
+TOO_DEEP: Final = "The query is too long or too deeply nested. Split it into several queries."
 
 _CLAUSE: Final = re.compile("SELECT|FROM|WHERE|GROUP BY|HAVING|ORDER BY|LIMIT|OFFSET")
 _KEPT: Final = re.compile(
@@ -39,15 +42,16 @@ _TYPE: Final = re.compile(
 _INSTEAD: Final = {
     **dict.fromkeys(("JOIN", "UNION", "INTERSECT", "EXCEPT", "WITH", ";"), ONE_TABLE),
     **dict.fromkeys(("QUALIFY", "WINDOW"), SHARE),
-    **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "write totals as in sum(count(*)) OVER ()"),
+    **dict.fromkeys(("ROLLUP (", "CUBE (", "GROUPING SETS"), "To compute totals, use sum(count(*)) OVER ()."),
     **dict.fromkeys(
-        ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"), "write a day, as in DATE '2024-01-31'"
+        ("INTERVAL '", "INTERVAL 0", "CURRENT_DATE", "TIMESTAMP '"),
+        "Use a date literal instead, such as DATE '2024-01-31'.",
     ),
-    **dict.fromkeys(("^", "**"), "write pow(x, 2)"),
-    "FILTER (": "move the condition to WHERE, or group by it",
-    "ILIKE": "write LIKE 'I2%', or list the values with IN",
-    "%": "write bins as in age // 10 * 10",
-    "`": "put names in double quotes",
+    **dict.fromkeys(("^", "**"), "Use pow(x, 2) instead."),
+    "FILTER (": "Move the condition to WHERE, or group by it.",
+    "ILIKE": "Use a prefix pattern such as LIKE 'I2%', or list the values with IN.",
+    "%": "To create bins, use an expression such as age // 10 * 10.",
+    "`": "Quote identifiers with double quotes.",
 }
 _CONSTANTS: Final = {TokenType.STRING: "'", TokenType.NUMBER: "0", TokenType.IDENTIFIER: '"'}
 
@@ -61,7 +65,10 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
     while words[-1:] == [";"]:
         words.pop()
     if words[:1] != ["SELECT"]:
-        raise QuestionError(f"a question is one SELECT, such as: {EXAMPLE}. A Table 1 is: {DESCRIPTION}")
+        raise QuestionError(
+            f"A pooled query must be a single SELECT, such as: {EXAMPLE}. To request a Table 1, use:"
+            f" {DESCRIPTION}"
+        )
     padded = ["", "", *words, "", "", "", "", ""]
     plain = [
         Token(*_plain(token, padded[place : place + 8]), token.line, token.col, token.start, token.end)
@@ -74,7 +81,7 @@ def plain_tokens(sql: str, tokens: Sequence[Token]) -> list[Token]:
 def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
     earlier, before, word, after = around[:4]
     if instead := _INSTEAD.get(word) or _INSTEAD.get(f"{word} {after}"):
-        raise QuestionError(f"a question cannot have {word}: {instead}")
+        raise QuestionError(f"Pooled queries do not support {word}. {instead}")
     is_type = before in ("AS", "::") and _TYPE.fullmatch(word)
     reasons_to_keep = (
         token.token_type in _CONSTANTS and after != "(",
@@ -86,7 +93,7 @@ def _plain(token: Token, around: Sequence[str]) -> tuple[TokenType, str]:
         return token.token_type, token.text
     if not word.isidentifier():
         raise QuestionError(
-            f"a question cannot have {token.text!r:.40} in line {token.line}: correct or remove it"
+            f"Unsupported token {token.text!r:.40} on line {token.line}. Correct or remove it."
         )
     if after == "(":
         return TokenType.VAR, CALL + token.text
@@ -105,15 +112,19 @@ def _require_flat(words: Sequence[str]) -> None:
         if {before, word, after} <= {"+", "-"}:
             raise QuestionError(TOO_DEEP)
         if (before, word) == ("DISTINCT", "FROM"):
-            raise QuestionError("a question cannot have DISTINCT FROM: write x <> 1 OR x IS NULL")
+            raise QuestionError(
+                "Pooled queries do not support DISTINCT FROM. Use x <> 1 OR x IS NULL instead."
+            )
         if (*opened[-1:], word) in (("EXTRACT", "FROM"), ("GROUP", "ORDER BY")):
             continue
         if (*opened[-1:], word) == ("OVER", "ORDER BY"):
-            raise QuestionError(f"a question cannot have running totals or ranks: {SHARE}")
+            raise QuestionError(f"Pooled queries do not support running totals or ranks. {SHARE}")
         if _CLAUSE.fullmatch(word):
             clauses[word] += 1
             if clauses[word] + len(opened) > 1:
-                raise QuestionError(f"{word} stands twice, or within brackets or CASE: {ONE_TABLE}")
+                raise QuestionError(
+                    f"{word} appears more than once, or inside parentheses or a CASE expression. {ONE_TABLE}"
+                )
     if words.count("NOT") > NEGATIONS_MAX:
         raise QuestionError(TOO_DEEP)
 

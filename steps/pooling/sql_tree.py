@@ -60,9 +60,9 @@ _ARGUMENTS: Final = {
 """The classes of sqlglot that a question may have, each with the arguments that may be set."""
 _INSTEAD: Final = {
     "joins": ONE_TABLE,
-    "db": "write only the name of the table",
-    "distinct": "write GROUP BY ALL, and add count(*)",
-    "Tuple": "write the keys without brackets, and compare one key at a time",
+    "db": "Use the table name without a schema.",
+    "distinct": "Use GROUP BY ALL with count(*) instead.",
+    "Tuple": "List the keys without parentheses, and compare one key at a time.",
 }
 _SYNONYMS: Final = {
     "mean": "avg",
@@ -84,7 +84,10 @@ _UNCLEAR: Final = re.compile(
     r"|\b(N?EQ|[LG]TE?) NOT\b"
 )
 """Kinds of tokens: an operator after an IS test, or before a NOT. sqlglot's releases group these differently."""
-_BRACKETS: Final = "put brackets around a condition that is an operand of a further operator"
+_BRACKETS: Final = (
+    "The operator precedence is ambiguous. Put parentheses around any condition that is used as an operand"
+    " of another operator."
+)
 _TYPE: Final = re.compile(r"(BIG|SMALL)?INT|DOUBLE|FLOAT|TEXT|VARCHAR|DATE|BOOLEAN|DECIMAL(\([0-9,]{1,5}\))?")
 
 
@@ -167,13 +170,15 @@ def read_select(sql: str) -> Select:
     clauses = {name: clause for name, clause in tree.args.items() if clause}
     table: Any = clauses["from_"].this if "from_" in clauses else None
     if (_kind(table), _kind(getattr(table, "this", None))) != ("Table", "Identifier"):
-        raise QuestionError(f"the question names no table. Write it as in: {EXAMPLE}")
+        raise QuestionError(f"The query does not specify a table. For example: {EXAMPLE}")
     read = _Reader(table.alias_or_name).read
     groups, order = (clauses[name].expressions if name in clauses else () for name in ("group", "order"))
     if max(len(texts), len(groups), len(order)) > ITEMS_MAX:
         raise QuestionError(TOO_DEEP)
     if len(texts) != len(tree.expressions):
-        raise QuestionError(f"the SELECT has an empty item. Write it as in: {EXAMPLE}")
+        raise QuestionError(
+            f"The SELECT list contains an empty item. An example of a valid query is: {EXAMPLE}"
+        )
     where, having = (read(clauses[name].this) if name in clauses else TRUE for name in ("where", "having"))
     limit, offset = (
         _whole(read(clauses[name].expression)) if name in clauses else None for name in ("limit", "offset")
@@ -188,9 +193,12 @@ def read_select(sql: str) -> Select:
 
 def _parsed(sql: str) -> tuple[Any, list[str], bool]:
     if len(sql) > QUESTION_CHARS_MAX:
-        raise QuestionError(f"a question has at most {QUESTION_CHARS_MAX:,} characters: split it")
+        raise QuestionError(
+            f"A pooled query can be at most {QUESTION_CHARS_MAX:,} characters long. Split it into several"
+            " queries."
+        )
     if re.search("[\0\ud800-\udfff]", sql):
-        raise QuestionError("the question is not text: save it as UTF-8")
+        raise QuestionError("The query contains invalid characters. Save it as UTF-8.")
     dialect = DuckDB()
     try:
         written = dialect.tokenize(sql)
@@ -201,14 +209,16 @@ def _parsed(sql: str) -> tuple[Any, list[str], bool]:
             raise QuestionError(_BRACKETS)
         return dialect.parser().parse(spelled, sql)[0], selected_texts(sql, tokens), describes
     except TokenError as exc:
-        raise QuestionError("the SQL cannot be read: close each quote and each comment") from exc
+        raise QuestionError("Cannot parse the SQL. Check for an unterminated quote or comment.") from exc
     except RecursionError as exc:
         raise QuestionError(TOO_DEEP) from exc
     except (ParseError, AttributeError, LookupError, TypeError, ValueError) as exc:
         # sqlglot has no error of its own for some malformed texts.
         errors = exc.errors[:1] if isinstance(exc, ParseError) else []
-        place = "".join(f" near {error['highlight']!r:.40} in line {error['line']}" for error in errors)
-        raise QuestionError(f"the SQL cannot be read{place}. Write it as in: {EXAMPLE}") from exc
+        place = "".join(f" near {error['highlight']!r:.40} on line {error['line']}" for error in errors)
+        raise QuestionError(
+            f"Cannot parse the SQL{place}. An example of a valid query is: {EXAMPLE}"
+        ) from exc
 
 
 def _spelled_out(token: Token) -> list[Token]:
@@ -223,8 +233,8 @@ def _kind(node: object) -> str:
 
 
 def _refusal(what: str) -> QuestionError:
-    instead = _INSTEAD.get(what, f"write it as in {EXAMPLE}")
-    return QuestionError(f"a question cannot have this form of SQL ({what.lower()}): {instead}")
+    instead = _INSTEAD.get(what, f"An example of a valid query is: {EXAMPLE}")
+    return QuestionError(f"Pooled queries do not support this SQL construct ({what.lower()}). {instead}")
 
 
 def _require_allowed(node: Any) -> None:
@@ -250,7 +260,7 @@ def _direction(key: Any) -> str:
 
 def _whole(node: Node) -> int:
     if node.kind != "number" or not node.text.isdecimal():
-        raise QuestionError("LIMIT and OFFSET take a whole number, as in LIMIT 10")
+        raise QuestionError("LIMIT and OFFSET require an integer, such as LIMIT 10.")
     return int(node.text)
 
 
@@ -302,8 +312,8 @@ class _Reader:
             case "Column" if _kind(node.this) == "Identifier":
                 if node.table.casefold() not in ("", self.table.casefold()):
                     raise QuestionError(
-                        f"the question has no table {node.table!r:.80}: write only the column, and a name with"
-                        " a dot in double quotes"
+                        f"The query has no table named {node.table!r:.80}. Use the unqualified column name,"
+                        " and put it in double quotes if it contains a dot."
                     )
                 is_all = (node.name.upper(), node.this.quoted) == ("ALL", False)
                 return ALL if is_all else Node("qualified" if node.table else "name", text=node.name)
@@ -313,7 +323,9 @@ class _Reader:
                 return Node("string", text=node.this)
             case "Literal":
                 if not NUMBER.fullmatch(digits := node.this.replace("_", "")):
-                    raise QuestionError(f"{digits!r:.40} is not a number of at most 18 digits: correct it")
+                    raise QuestionError(
+                        f"Invalid number {digits!r:.40}. Use a number with at most 18 digits."
+                    )
                 return Node("number", text=digits)
             case "Boolean":
                 return Node("boolean", text=str(node.this).upper())
@@ -351,7 +363,9 @@ def _unary(node: Any, operand: Node) -> Node:
             digits = ",".join(parameter.name for parameter in target.expressions)
             name = getattr(target.this, "name", "") + (f"({digits})" if digits else "")
             if not _TYPE.fullmatch(name):
-                raise QuestionError("cast only to INTEGER, BIGINT, DOUBLE, DECIMAL, VARCHAR, DATE or BOOLEAN")
+                raise QuestionError(
+                    "Casts are supported only to INTEGER, BIGINT, DOUBLE, DECIMAL, VARCHAR, DATE, or BOOLEAN."
+                )
             return Node("cast", (operand,), name)
         case _:
             return operand
@@ -377,4 +391,7 @@ def _percentile(parts: tuple[Node, ...], directions: list[str]) -> Node:
         ]:
             return Node("call", (column, share), name.replace("percentile", "quantile"))
         case _:
-            raise QuestionError("a question cannot have this WITHIN GROUP: write quantile_cont(days, 0.25)")
+            raise QuestionError(
+                "Pooled queries do not support this form of WITHIN GROUP. Use a function such as"
+                " quantile_cont(days, 0.25) instead."
+            )

@@ -25,7 +25,8 @@ def require_zone(zone: str) -> None:
         days_of_times(pa.array([0], pa.timestamp("s", "UTC")), zone)
     except pa.ArrowInvalid:
         raise ConfigError(
-            f"the node's machine knows no time zone {zone!r}: add --time-zone with a name such as Europe/Berlin or UTC"
+            f"The time zone {zone!r} is not available on the node's machine. Pass --time-zone with a name"
+            " such as Europe/Berlin or UTC."
         ) from None
 
 
@@ -40,21 +41,25 @@ def zone_used(columns: Sequence[str], zone: str) -> list[str]:
     """A sentence if some columns have times with a zone."""
     names = ", ".join(map(repr, columns))
     if zone:
-        sentence = f"Times in {names} count by their day in {zone}. For another zone, add --time-zone ZONE."
+        sentence = (
+            f"Timestamps in {names} are converted to dates in the {zone} time zone. To use a different time"
+            " zone, pass --time-zone ZONE."
+        )
     else:
         sentence = (
-            f"Times in {names} count by the day that the file shows, which in Parquet is often that of UTC."
-            " To name your zone, offer the table again with --time-zone ZONE."
+            f"Timestamps in {names} use the date as it appears in the file, which for Parquet is often the"
+            " UTC date. To use your own time zone, offer the table again with --time-zone ZONE."
         )
     return [sentence] if columns else []
 
 
 def other_days(earlier: str) -> str:
     """Why the memory does not recognise a table whose earlier answers had another zone."""
-    zone = earlier or "the zone that the file shows (in Parquet often UTC)"
+    zone = earlier or "the file's time zone (often UTC for Parquet)"
     return (
-        f"Earlier answers counted days in {zone}, so some rows now have another day. A subtraction could reveal them."
-        " To keep the earlier days, offer the table again with --time-zone and that zone."
+        f"Earlier responses used dates in {zone}, so some rows now fall on a different date. Subtracting old"
+        " results from new ones could reveal those rows. To keep the earlier dates, offer the table again"
+        " with --time-zone set to the earlier time zone."
     )
 
 

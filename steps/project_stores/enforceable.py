@@ -18,7 +18,7 @@ from comity.protocol.writing.spelling import with_article
 from comity.steps.permits.column_names import any_case, named
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
-from comity.steps.tables.formats import is_spark_frame
+from comity.steps.tables.formats import as_sentence, is_spark_frame
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import RestrictedTable
@@ -32,7 +32,7 @@ def no_table(kind: type) -> str:
     return (
         "its function returns no value"
         if kind is NoneType
-        else f"{with_article(kind.__name__)} is not a table"
+        else f"its function returns {with_article(kind.__name__)} instead of a table"
     )
 
 
@@ -115,40 +115,41 @@ class OutputUnderPermit:
             return self.unseen(what)
         if not self.restricts or kind is object or is_held or is_spark_frame(kind):
             return ""
-        why = f"{what}, so nothing can be taken out of it: return a table"
+        why = f"Comity cannot remove the withheld data, because {what}. Return a table instead."
         if kind is NoneType:
             why += (
-                ". If the function itself leaves that out of a table in a database, name it with comity.Table"
+                " If the function writes to a database table and already omits that data, declare the table"
+                " with comity.Table."
             )
         else:
             from comity.steps.permits.original_types import can_keep, no_restriction_of
 
             why = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or why
-        return why and f"{self.permitted.asset} may be written only in part, and {why}"
+        return why and f"The permit allows only part of {self.permitted.asset} to be written. {why}"
 
     def unseen(self, why: str) -> str:
         """The sentence for a result whose columns Comity cannot compare with those of the permit."""
         asset = self.permitted.asset
-        cure = f"return a table, or name the place of the table in the asset's metadata ({DATA})"
+        cure = f"Return a table, or specify the table's location in the asset's `{DATA}` metadata."
         if not (classed := self._undeclared()):
-            listed = f"the policy lists the columns of {asset}"
-            return f"{listed}, and {why}, so Comity cannot see which columns it has: {cure}"
+            listed = f"The policy lists the allowed columns of {asset}"
+            return f"{listed}, but Comity cannot inspect the asset's columns, because {why}. {cure}"
         other = (
-            "Or make it from a table without such columns, or let the owner list them as plain in the policy's entry"
-            " of the asset"
+            "Alternatively, build the asset from a table that has no such columns, or ask the data"
+            " owner to list them under `plain` in the asset's policy entry."
             if self.restricts
-            else "Or declare such columns, too, so that they keep their classes"
+            else "Alternatively, declare those columns too, so that they keep their data classes."
         )
         return (
-            f"{asset} may have {classed}, which its definition does not declare, and {why}, so Comity cannot"
-            f" see that the values are gone: {cure}. {other}"
+            f"{asset} may contain {classed}, which its definition does not declare. Comity cannot verify"
+            f" that those values were removed, because {why}. {cure} {other}"
         )
 
     def _undeclared(self) -> str:
         """The classed columns that the definition leaves out, in words."""
         declared = set(map(any_case, self.declared))
         phrases = [
-            f"the column {name!r} of the class {label}" if name else f"a column of the class {label}"
+            f"column {name!r} with the class {label}" if name else f"a column with the class {label}"
             for name, label in self.permitted.ended.items()
             if declared and any_case(name) not in declared
         ]
@@ -163,11 +164,12 @@ class OutputUnderPermit:
         place = value if isinstance(value, PurePath) else self.place
         where = "wherever the function writes"
         if place is not None:
-            where = f"in the place that {DATA} names" if callable(place) else f"in {place}"
+            where = f"at the location specified by {DATA}" if callable(place) else f"in {place}"
         where = where.replace("{partition}", self.permitted.partition)
         return (
-            f"{text}. The function has run, and its result is not recorded. Comity has taken nothing out of data that"
-            f" the function has stored by itself: look for them {where}"
+            f"{as_sentence(text)} The function has already run, but its result was not recorded. Comity has"
+            " not removed anything from data that the function wrote directly, so check for that data"
+            f" {where}."
         )
 
     def rules(self) -> str:
@@ -177,4 +179,7 @@ class OutputUnderPermit:
             + (f" (rule {cause.rule})" if cause.rule and cause.rule not in cause.in_words() else ""): None
             for cause in self.answer.causes
         }
-        return "; ".join(reasons) or f"the {'definition' if self.declared else 'policy'} lists other columns"
+        return (
+            "; ".join(reasons)
+            or f"some columns are not listed in the {'asset definition' if self.declared else 'policy'}"
+        )

@@ -74,7 +74,7 @@ class KeptInput:
             value,
             measured.digest,
             measured.size,
-            "in the project's own store",
+            "in the project's own storage",
             b"",
             measured.media_type,
             unfiltered=measured.unfiltered,
@@ -173,7 +173,7 @@ def with_shape(
     table: Any = value
     names = column_names(table)
     if "" in names:
-        raise unwritable("columns_not_named", f"column {names.index('') + 1} has no name: give it one")
+        raise unwritable("columns_not_named", f"Column {names.index('') + 1} has no name. Give it a name.")
     levels: list[Any] = list(table.index.names) if isinstance(table, pd.DataFrame) else []
     levels = [name for name in levels if isinstance(name, str) and name and name not in names]
     return replace(measurement, rows=len(table), columns=[*levels, *names])

@@ -74,10 +74,16 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
         EngineFailedError: Spark fails.
     """
     if frame.isStreaming:
-        text = "a streaming frame of Spark never ends, so Comity cannot check it: use a batch frame"
+        text = (
+            "Comity cannot check a streaming Spark DataFrame, because it is unbounded. Use a batch"
+            " DataFrame instead."
+        )
         raise unwritable(NOT_ENFORCEABLE, text)
     engine = Spark(frame.sparkSession)
-    with engine.shielded("Spark cannot compute the frame", hides=hides), engine.transaction(writes=False):
+    with (
+        engine.shielded("Spark failed to compute the DataFrame", hides=hides),
+        engine.transaction(writes=False),
+    ):
         yield engine, engine.view(frame)
 
 
@@ -86,7 +92,10 @@ def as_query(frame: Any, target: Target) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
     with in_spark(_without_labels(frame), hides=True) as (_, rows):
         if target.engine.dialect != Spark.dialect or target.engine.find_table((rows,)) is None:
-            text = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
+            text = (
+                f"The DataFrame belongs to a different Spark session than {target}. Use the same session for"
+                " both, or use `load` and `save`."
+            )
             raise unwritable("not_a_table", text)
         yield Query(f"select * from {rows}")
 
@@ -109,7 +118,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> PermittedFrame:
         # The checkpoint has neither the withheld values nor the function with the key.
         kept = engine.checkpoint(part.select(), eager=True)
         try:
-            checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
+            checked = FrameRows(engine, engine.view(kept), "restricted", "The DataFrame")
             require_within(checked, permitted)
             require_no_findings(checked.findings(permitted), permitted)
             names = filtering_names(checked.names, permitted)
@@ -132,7 +141,7 @@ def without_values() -> Generator[None]:
             cause = cause.__context__
         if cause is None:
             raise
-        with Spark(None).shielded("Spark has failed to write the frame", hides=True):
+        with Spark(None).shielded("Spark failed to write the DataFrame", hides=True):
             raise cause from None
 
 

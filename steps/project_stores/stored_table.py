@@ -73,7 +73,10 @@ def narrowed(
     is_known = kind_of_class(kind) is not None
     names = columns_in(value) if is_known or first.columns else None
     if names is None and held.must_see and not held.needs_place(kind):
-        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"{with_article(kind.__name__)} is not a table"))
+        raise unwritable(
+            NOT_ENFORCEABLE,
+            held.unseen(f"its function returned {with_article(kind.__name__)} instead of a table"),
+        )
     is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
     summary = ValueSummary(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restricted(value, first, keeps_class=True)
@@ -138,20 +141,20 @@ def _fitted(
     if gone or new:
         if kept.may_differ:
             return value
-        differs = (("lacks", gone), ("adds", new))
+        differs = (("is missing", gone), ("adds", new))
         parts = [f"{what} {', '.join(map(repr, names[:NAMED_MAX]))}" for what, names in differs if names]
         raise unwritable(
             "columns_changed",
-            f"the new table {' and '.join(parts)}, compared with the one in the database: return the same columns, or"
-            " change that table first",
+            f"The new table does not match the existing table in the database: it {' and '.join(parts)}."
+            " Return the same columns, or alter the existing table first.",
         )
     required = [name for name, source in sources.items() if source in withheld and name in kept.required]
     if has_rows and required:
         raise unwritable(
             "columns_changed",
-            f"the permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, and the table in the database declares"
-            f" that NOT NULL. Allow missing values first (ALTER TABLE {kept.name} ALTER COLUMN {required[0]} DROP NOT"
-            " NULL), or use GovernedDuckDBIOManager",
+            f"The permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, which the database table"
+            f" declares as NOT NULL. Drop the constraint first, for example with `ALTER TABLE {kept.name}"
+            f" ALTER COLUMN {required[0]} DROP NOT NULL`, or use GovernedDuckDBIOManager.",
         )
     return arrange(
         value, sources={name: None if source in withheld else source for name, source in sources.items()}
@@ -178,18 +181,21 @@ def placed_content(
         content, _ = declared_content(data if isinstance(data, Path) else lambda *_: data, partition)
     except Exception as exc:
         if must_see:
-            why = f"its declared place cannot be read ({type(exc).__name__})"
+            why = f"its declared location cannot be read ({type(exc).__name__})"
             raise unwritable(NOT_ENFORCEABLE, held.unseen(why)) from exc
         raise
     seen = seen_in(data) if limits(held.permitted) else None
     if seen is None and must_see:
-        raise unwritable(NOT_ENFORCEABLE, held.unseen("its declared place shows no table"))
+        raise unwritable(NOT_ENFORCEABLE, held.unseen("its declared location does not contain a table"))
     if seen is not None and must_see and not seen.rows():
         # The place may show only the columns of its table.
         allowed = allowed_names(seen.names, held.permitted, any_case)
         if forbidden := set(seen.names).difference(allowed):
             name = min(forbidden)
-            text = f"its declared place has the column {name!r}, which the permit does not allow"
+            text = (
+                f"The table at the asset's declared location contains column {name!r}, which the permit does"
+                " not allow."
+            )
             raise unwritable("column_not_permitted", text, column=name)
     return content if seen is None else within_permit(content, seen, held, replace(summary, had_data=True))
 
@@ -229,10 +235,10 @@ def _within_permit(measurement: MeasuredVersion, stored: _Stored) -> MeasuredVer
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
-        text = f"{exc}. Remove the older rows from the store, and materialize the asset again"
-        raise unwritable("column_not_permitted", text, **exc.cause.parameters) from None
+        advice = "Remove the rows that earlier runs wrote, and materialize the asset again."
+        raise unwritable("column_not_permitted", str(exc), advice, **exc.cause.parameters) from None
     except Exception as exc:  # noqa: BLE001  # its text may hold values
-        text = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
+        text = f"Cannot check the stored table against the permit ({type(exc).__name__})."
         raise unwritable(NOT_ENFORCEABLE, text) from None
     if measurement is UNBOUND:
         return measurement
@@ -252,7 +258,7 @@ class _Stored(Result):
 
     def __init__(self, seen: SeenTable, held: OutputUnderPermit, summary: ValueSummary) -> None:
         withheld = summary.restricted.columns_withheld if summary.restricted is not None else ()
-        super().__init__(seen.names, seen.parts, "older", any_case, withheld, "its store still")
+        super().__init__(seen.names, seen.parts, "older", any_case, withheld, "The table")
         self.seen, self.held, self.summary = seen, held, summary
         self.has_own_column = False
 
@@ -278,10 +284,10 @@ class _Stored(Result):
                 self.has_own_column = True
                 return
             text = (
-                f"its store still has values in the column {name!r}, which the permit does not allow. Remove them from"
-                " the store, and materialize the asset again"
+                f"The stored table still contains values in column {name!r}, which the permit does not allow."
             )
-            raise unwritable("column_not_permitted", text, column=name)
+            advice = "Remove those values, and materialize the asset again."
+            raise unwritable("column_not_permitted", text, advice, column=name)
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         if change.code in CONDITIONS:

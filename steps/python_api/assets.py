@@ -88,32 +88,44 @@ class Asset:
     external_effect: bool = False
 
     def __post_init__(self) -> None:
-        require_texts("the name and the partition of an asset", [self.name, self.partition])
+        require_texts("an asset's `name` and `partition`", [self.name, self.partition])
         if problem := name_problem(self.name, None):
             raise ConfigError(problem)
         if sum(place is not None for place in (self.store, self.file, self.table, self.load)) > 1:
-            raise ConfigError(f"{self.name} has several places: give one of store, file, table and load")
+            raise ConfigError(
+                f"{self.name} has more than one location. Specify only one of `store`, `file`, `table`, and"
+                " `load`."
+            )
         if (self.table is not None or self.writes_itself) and not isinstance(self.table, Table):
-            raise ConfigError(f"{self.name} needs table=comity.Table(name, connection)")
+            raise ConfigError(f"{self.name} requires table=comity.Table(name, connection).")
         if self.save is not None and self.load is None:
-            raise ConfigError(f"{self.name} needs load beside save: Comity records what the store holds")
-        require_texts(f"merge_on of {self.name}", self.merge_on)
+            raise ConfigError(
+                f"{self.name} specifies `save` without `load`. Comity needs `load` to read back and record"
+                " what was stored."
+            )
+        require_texts(f"`merge_on` of {self.name}", self.merge_on)
         if self.write_mode not in ("append", "overwrite", "overwrite_schema"):
-            raise ConfigError(f"write_mode of {self.name} has to be append, overwrite or overwrite_schema")
+            raise ConfigError(
+                f"Invalid `write_mode` for {self.name}. Expected 'append', 'overwrite', or"
+                " 'overwrite_schema'."
+            )
         if self.load is None and (self.write_mode != "append" or self.merge_on or self.partition_column):
-            raise ConfigError(f"{self.name} needs load beside write_mode, merge_on and partition_column")
+            raise ConfigError(
+                f"{self.name} must specify `load` to use `write_mode`, `merge_on`, or `partition_column`."
+            )
         if self.file is not None and Path(self.file).suffix[1:].lower() not in FORMATS:
             raise ConfigError(
-                f"the file of {self.name} has to end with .parquet or .csv, or give load and save"
+                f"The file for {self.name} must end in .parquet or .csv. For other formats, specify `load`"
+                " and `save`."
             )
         if self.columns is not None and not len(self.columns):
-            raise ConfigError(f"columns of {self.name} is empty: list the columns, or leave it out")
-        require_texts(f"columns of {self.name}", self.columns if self.columns is not None else ())
+            raise ConfigError(f"`columns` is empty for {self.name}. List the columns, or omit the argument.")
+        require_texts(f"`columns` of {self.name}", self.columns if self.columns is not None else ())
         require_texts(
-            f"classes and subject of {self.name}", [*self.classes, *self.classes.values(), self.subject]
+            f"`classes` and `subject` of {self.name}", [*self.classes, *self.classes.values(), self.subject]
         )
         for column, sources in self.sources.items():
-            require_texts(f"the sources of {column!r} in {self.name}", sources)
+            require_texts(f"the `sources` of column {column!r} in {self.name}", sources)
 
     @property
     def slot(self) -> Slot:
@@ -135,12 +147,13 @@ class Asset:
         for column in (*self.classes, *self.sources):
             if written is not None and not named(written, column):
                 raise ConfigError(
-                    f"{self.name} has classes or sources for {column!r}, and its table has no such column"
+                    f"{self.name} declares `classes` or `sources` for column {column!r}, but its table has"
+                    " no such column."
                 )
         for source in sorted({source for sources in self.sources.values() for source in sources} - {"*"}):
             if read is not None and not named(read, source):
                 raise ConfigError(
-                    f"the sources of {self.name} name {source!r}, and no input has such a column"
+                    f"{self.name} lists {source!r} in `sources`, but none of the inputs has such a column."
                 )
 
     def store_or(self, default: Store) -> Store:
@@ -154,12 +167,15 @@ class Asset:
 def assets_of(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
     """The assets that `inputs` or `outputs` names. An invalid or repeated asset raises `ConfigError`."""
     if isinstance(entries, Mapping):
-        raise ConfigError(f"{option} is a list: give an asset its place with comity.Asset(name, file=...)")
+        raise ConfigError(
+            f"`{option}` must be a list, not a mapping. To specify an asset's location, use"
+            " comity.Asset(name, file=...)."
+        )
     listed = [entries] if isinstance(entries, (Asset, str)) else entries
     assets: dict[Slot, Asset] = {}
     for asset in (entry if isinstance(entry, Asset) else Asset(entry) for entry in listed):
         if asset.slot in assets:
-            raise ConfigError(f"{option} names {asset.slot.words()} twice")
+            raise ConfigError(f"`{option}` lists {asset.slot.words()} more than once.")
         assets[asset.slot] = asset
     return list(assets.values())
 
@@ -173,7 +189,7 @@ def store_at(store: StoreOrPath | None) -> Store:
     if isinstance(store, Store):
         return store
     if store is None:
-        require_filled(os.environ, STORE_VARIABLE, f"to use the folder {DEFAULT_STORE}")
+        require_filled(os.environ, STORE_VARIABLE, f"to use the default directory {DEFAULT_STORE}")
         store = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
     path = Path(local_path("store", store))
     if path.suffix.lower() not in _DATABASES:
@@ -186,7 +202,7 @@ def store_at(store: StoreOrPath | None) -> Store:
 def require_texts(what: str, values: Iterable[object]) -> None:
     """Raises: ConfigError: the values are no list of texts."""
     if isinstance(values, str):
-        raise ConfigError(f"{what} is a list: write [{values!r}]")
+        raise ConfigError(f"Expected a list for {what}, got a string. Use [{values!r}].")
     for value in values:
         if not isinstance(value, str):
-            raise ConfigError(f"{what}: {value!r:.80} is not a string")
+            raise ConfigError(f"Expected strings for {what}, got {value!r:.80}.")

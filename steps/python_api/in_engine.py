@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
 from comity.node.client.forms import DatasetForm, TableReadForm
-from comity.protocol.writing.spelling import parts_of, with_article
+from comity.protocol.writing.spelling import parts_of
 from comity.steps.course.course import Course
 from comity.steps.course.engine_output import EngineOutput
 from comity.steps.course.errors import WriteRefused, unanswered
@@ -54,7 +54,9 @@ class InEngine(Place):
             if not (loads or media_type):
                 return UNBOUND, UNREAD
             if loads and partition and not self._belongs:
-                text = f"nothing tells the partitions of {self._table} apart: name their column in `partition_column`"
+                text = (
+                    f"No partition column is configured for {self._table}. Specify it in `partition_column`."
+                )
                 raise unwritable("partitions_not_mapped", text)
             with opened(self._table, self.asset.name) as target:
                 if loads:
@@ -71,11 +73,11 @@ class InEngine(Place):
             if not isinstance(target.engine, Spark):
                 return super().frame(read_version)
             # The table was verified before the block.
-            with target.engine.shielded(f"{target} cannot be read"):
+            with target.engine.shielded(f"Cannot read {target}"):
                 return target.engine.frame(target.rows(self._belongs))
 
     def require_room(self, course: Course) -> None:
-        self.require_in_place(course, f"a write to {self._table}")
+        self.require_in_place(course, f"writing to {self._table}")
         permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
         if not self.asset.writes_itself:
             with opened(self._table, self.asset.name) as target:
@@ -90,11 +92,15 @@ class InEngine(Place):
     def table_of(self, value: object) -> object:
         if self.asset.writes_itself:
             raise unwritable(
-                "not_a_table", "it has writes_itself=True, so the block writes its table, and not Comity"
+                "not_a_table",
+                "The asset has writes_itself=True, so your code must write its table directly instead of"
+                " calling write().",
             )
         if not isinstance(value, Query) and not is_batch_frame(value):
-            message = f"{self._table} takes a comity.Query, and not {with_article(type(value).__name__)}"
-            raise unwritable("not_a_table", f"{message}. To store a data frame, give the asset load and save")
+            message = f"Expected a comity.Query for {self._table}, got {type(value).__name__}."
+            raise unwritable(
+                "not_a_table", f"{message} To store a DataFrame, specify `load` and `save` for the asset."
+            )
         return value
 
     def write(self, course: Course, table: object) -> None:
@@ -134,12 +140,14 @@ class InEngine(Place):
         """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
         engine, read = target.engine, tables_read(target, query.sql)
         for name in sorted(read.difference(target.among(read, self._known).values())):
-            reads = f"the query of {self.asset.name} reads {engine.named(name)}, which is no input"
+            reads = (
+                f"The query for {self.asset.name} reads {engine.named(name)}, which is not a declared input"
+            )
             if assets := _undeclared_assets_in(course, replace(target, name=name).dataset()):
-                cure = f"It holds the governed asset {', '.join(assets)}: add that to inputs=[...]"
+                cure = f"That table contains governed data. Add {', '.join(assets)} to inputs=[...]."
                 raise unwritable("query_invalid", f"{reads}. {cure}")
             if course.has_permit:
-                target.warn(f"{reads}. Its columns have no classes, and no lineage.")
+                target.warn(f"{reads}. That table's columns have no data classes or lineage.")
 
     def drop(self) -> None:
         self._query = None
@@ -172,7 +180,7 @@ def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[s
         # An earlier release of the node does not know this request.
         return []
     except NodeError as exc:
-        raise unanswered(WriteRefused, "the tables of the query cannot be looked up", exc) from exc
+        raise unanswered(WriteRefused, "Cannot look up the tables that the query reads", exc) from exc
 
 
 def _table_names(course: Course) -> list[str]:

@@ -18,10 +18,12 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 _NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
 _REBUILD: Final = (
-    'To rebuild the table without its old rows, let `save` overwrite it once, with write_mode="overwrite"'
+    "To rebuild the table without its existing rows, have `save` overwrite it once, and set"
+    ' write_mode="overwrite".'
 )
 _RETYPE: Final = (
-    f'{DROP_FIRST}. Or let `save` replace its schema once, and say so with write_mode="overwrite_schema"'
+    f"{DROP_FIRST} Alternatively, have `save` replace the table's schema once, and set"
+    ' write_mode="overwrite_schema".'
 )
 
 
@@ -49,7 +51,8 @@ def lake_content(
             table = lake.table()
             if not lake.is_same(again()):
                 raise unwritable(
-                    "content_changed", f"{lake.name} has changed while it was read. Run the step again"
+                    "content_changed",
+                    f"Comity detected a change to {lake.name} while reading it. Run the step again.",
                 )
         return table
 
@@ -69,8 +72,8 @@ def may_be_lake(course: Course, asset: Asset) -> bool:
 
 def unseen_error(lake: Lake, asset: str) -> UnwritableError:
     problem = (
-        f"Comity has not seen {lake.name} before the write, so it cannot tell which files are new. To let it look,"
-        " import deltalake or pyiceberg before the step"
+        f"Comity did not inspect {lake.name} before the write, so it cannot determine which files are new."
+        " Import deltalake or pyiceberg before the step starts."
     )
     return unwritable("output_not_bound", problem, asset=asset)
 

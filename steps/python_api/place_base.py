@@ -9,7 +9,7 @@ from typing import Any
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_spelled, has_member, with_article
+from comity.protocol.writing.spelling import asset_spelled, has_member
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
 from comity.steps.course.versions import NewVersion
@@ -58,7 +58,8 @@ class Place(ABC):
         """
         del read_version
         raise ConfigError(
-            f"{self.asset.name} is not in Spark: give it a table= in Spark, or a load= that returns a Spark frame"
+            f"{self.asset.name} is not stored in Spark. Set table= to a Spark table, or set load= to a"
+            " function that returns a Spark DataFrame."
         )
 
     def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
@@ -71,8 +72,9 @@ class Place(ABC):
         """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
         if kept_in(course.answer) != IN_PLACE:
             text = (
-                f"{self.name} is materialized in {kept_in(course.answer)}, and {writer} would put it in the place of"
-                " production's data: keep it in a store of Comity there"
+                f"{self.name} is being materialized in {kept_in(course.answer)}, but {writer} would"
+                " overwrite production data. For this run, store the asset with comity.Files or"
+                " comity.DuckDB instead."
             )
             raise WriteRefused(
                 text, [TermForm("preview_not_apart", {"realm": course.answer.apart})], course.answer
@@ -87,7 +89,7 @@ class Place(ABC):
             return Files(Path(value.path).parent, format=form).table_written(value)
         if self.store is not None and self.store.is_written(value):
             return value
-        return require_table(value, "what the step writes")
+        return require_table(value, "The value passed to write()")
 
     @abstractmethod
     def write(self, course: Course, table: object) -> None:
@@ -113,8 +115,11 @@ def require_table(value: object, what: str) -> object:
     if isinstance(value, pd.Series):
         return pd.DataFrame(value)
     if not gives_table(value) or is_spark(type(value)):
-        message = f"{what} is {with_article(type(value).__name__)}, and not a table of pandas, polars, Arrow or DuckDB"
+        message = f"{what} must be a pandas, Polars, Arrow, or DuckDB table, got {type(value).__name__}."
         if is_spark(type(value)):
-            message += ". A batch frame of Spark needs table=, or load= and save=. Pandas on Spark needs `to_spark()`"
+            message += (
+                " For a Spark batch DataFrame, specify table=, or load= and save=. For pandas-on-Spark,"
+                " call `to_spark()` first."
+            )
         raise unwritable("not_a_table", message)
     return value

@@ -106,11 +106,11 @@ class FromWriter(Place):
 
     def write(self, course: Course, table: object) -> None:
         del course, table
-        raise ConfigError(f"{self.name} is a partner's asset")
+        raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
     def commit(self, course: Course) -> NewVersion | None:
         del course
-        raise ConfigError(f"{self.name} is a partner's asset")
+        raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
 
     def drop(self) -> None:
         """Do nothing: it is never an output."""
@@ -126,20 +126,25 @@ def places_of(
         InputMissing: under a local node, a partner's asset has no made-up rows.
     """
     if not inputs and not outputs:
-        raise ConfigError("a step needs inputs or outputs")
+        raise ConfigError("A step must have at least one input or output.")
     files = [Path(asset.file).resolve() for asset in outputs if asset.file is not None]
     if len(set(files)) < len(files):
-        raise ConfigError("several outputs name one file: give each output and partition a file of its own")
+        raise ConfigError(
+            "Several outputs use the same file. Specify a separate file for each output and partition."
+        )
     for asset in outputs:
         if asset.load is not None and asset.save is None:
-            raise ConfigError(f"the output {asset.name} needs save beside load")
+            raise ConfigError(f"Output {asset.name} specifies `load` without `save`. Add a `save` function.")
     default = store_at(store)
     if isinstance(node, LocalNode) and node.ruled:
         from comity.steps.python_api.unstaged_places import WithLocalNode
 
         reading = [_local_input(asset, default, node) for asset in inputs]
         if tables := [output.table for output in outputs if output.table is not None]:
-            text = f"under the rules of a local node, results stay in its folder, and {tables[0]} may be production's"
+            text = (
+                "A local node that enforces a policy stores all results in its own directory. It cannot"
+                f" write to {tables[0]}, which may contain production data."
+            )
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
     reading = [_input_place(asset, default, node) for asset in inputs]
@@ -179,8 +184,9 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
         sample = next((file for file in samples if file.is_file()), None)
         if sample is None:
             text = (
-                f"{asset.name} is a partner's asset, and only your organization's node can admit it. To develop without"
-                f" that node, put made-up rows into {samples[-1]} or .parquet"
+                f"{asset.name} is a partner's asset, which can be read only through your organization's"
+                f" node. To develop without that node, put sample rows in {samples[-1]} (or a .parquet file"
+                " with the same name)."
             )
             raise missing(text, asset.name)
         place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
@@ -189,7 +195,8 @@ def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
     else:
         place = _own_place(asset, default)
     log.warning(
-        "Comity: %s was not made under the local node. It is read unverified, and no class follows from it.",
+        "Comity: %s was not produced under the local node, so it is read without verification, and no data"
+        " classes are inherited from it.",
         asset.name,
     )
     place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False

@@ -51,7 +51,7 @@ from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import FileError, FileMissingError, StoredVersion
 from comity.steps.tables.data_frames import PANDAS, WantedTableType, kept_in_memory
-from comity.steps.tables.formats import is_spark_frame
+from comity.steps.tables.formats import as_sentence, is_spark_frame
 from comity.steps.tables.seen_tables import columns_in
 
 if TYPE_CHECKING:
@@ -59,8 +59,8 @@ if TYPE_CHECKING:
 
 ORCHESTRATOR: Final = "comity-step"
 _RUN_AGAIN: Final = (
-    "When that has arrived, run the step again: approvals count for the same step of the same job, with the same code"
-    " and the same inputs."
+    "Once that requirement is met, run the step again. An approval is valid only for the same step of the"
+    " same job, with the same code and inputs."
 )
 
 log = logging.getLogger("comity")
@@ -141,7 +141,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         NodeUnavailable: the node gives no answer.
     """
     asking.require_wait(wait_max_s)
-    require_texts("purpose, name, job, run and revision", [purpose, name, job, run or "", revision])
+    require_texts("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_running(caller, code_root)
     node = chosen_place(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
@@ -238,10 +238,11 @@ class Step:
         wanted = WantedTableType(table_kind, by_partition=False, columns=columns)
         if wanted.kind is None or isinstance(columns, str):
             raise ConfigError(
-                "read() takes a class of tables of pandas, polars, Arrow or DuckDB, and a list of columns"
+                "read() expects `kind` to be a pandas, Polars, Arrow, or DuckDB table class, and `columns`"
+                " to be a list."
             )
         places = self._places_named(self._inputs, "inputs", asset, partition)
-        with _refusing(ReadRefused, f"{asset} is not read", self._course):
+        with _refusing(ReadRefused, f"Cannot read {asset}", self._course):
             tables: list[Any] = [place.parsed(self._input_version(place, loads=True)) for place in places]
             names = self._columns_read.setdefault(asset, set())
             for part in tables:
@@ -254,7 +255,7 @@ class Step:
 
     def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
         places = self._places_named(self._inputs, "inputs", asset, partition)
-        with _refusing(ReadRefused, f"{asset} is not read", self._course):
+        with _refusing(ReadRefused, f"Cannot read {asset}", self._course):
             frames = [place.frame(partial(self._input_version, place)) for place in places]
         frame = reduce(lambda one, other: one.unionByName(other), frames)
         self._columns_read.setdefault(asset, set()).update(frame.columns)
@@ -279,12 +280,14 @@ class Step:
         """
         place, *others = self._places_named(self._outputs, "outputs", asset, partition)
         if others:
-            raise ConfigError(f"the step makes several partitions of {asset}: name one with partition=...")
+            raise ConfigError(
+                f"The step writes several partitions of {asset}. Specify one with partition=..."
+            )
         self._written.pop(id(place), None)
         has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
         read = set[str]().union(*self._columns_read.values()) if has_read_all else None
         place.asset.require_notes_fit(columns_in(table), read)
-        with _refusing(WriteRefused, f"{asset} is not written", self._course):
+        with _refusing(WriteRefused, f"{asset} was not written", self._course):
             place.drop()
             place.write(self._course, place.table_of(table))
         if self._course.answer.in_audit_mode:
@@ -304,15 +307,18 @@ class Step:
     ) -> list[Place]:
         if not isinstance(asset, str):
             raise ConfigError(
-                f"read() and write() take the name of an asset as a string, and got {type(asset).__name__}"
+                f"read() and write() expect the asset name as a string, got {type(asset).__name__}."
             )
         if not self._is_open:
-            raise ConfigError(f"the block of step {self._course.name} has ended: read and write inside of it")
+            raise ConfigError(
+                f"The `with` block of step {self._course.name} has already exited. Call read() and write()"
+                " inside the block."
+            )
         named = [p for p in places if p.asset.name == asset and partition in (None, p.asset.partition)]
         if not named:
             wanted = f"partition {partition} of {asset}" if partition else asset
             raise ConfigError(
-                f"{wanted} is not among the {option} of step {self._course.name}: add it to {option}=[...]"
+                f"Step {self._course.name} does not list {wanted} in its {option}. Add it to {option}=[...]."
             )
         return named
 
@@ -324,19 +330,23 @@ class Step:
                 return asset.find(partition)
             version = self._course.read(asset, partition)
         except FileMissingError as exc:
-            advice = ". If it lies elsewhere, name its store with store=... or COMITY_STORE"
+            advice = " If the asset is stored elsewhere, specify its store with store=... or COMITY_STORE."
             if place.is_partners and place.store is not None:
                 advice = (
-                    ". If its writer shares it through its node, give the asset a store without `exchange`"
+                    " If the partner shares it through their node, use a store without `exchange` for this"
+                    " asset."
                 )
-            text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
+            text = f"Cannot read {place.asset.name}: {as_sentence(exc)}{'' if place.asset.table else advice}"
             raise missing(text, place.asset.name) from exc
         except ReadRefused as exc:
             is_other = exc.codes == ["content_changed"] and place.is_callers
             if not (is_other and is_in_engine(self._course.recorded_as(place.name, partition))):
                 raise
-            advice = "Its record has the digest of an engine: give it table=comity.Table(...), or load a frame of Spark"
-            raise ReadRefused(f"{exc}. {advice}", exc.causes, self._course.answer) from None
+            advice = (
+                "The recorded content hash was computed inside a database or Spark. Specify"
+                " table=comity.Table(...) for the asset, or load it as a Spark DataFrame."
+            )
+            raise ReadRefused(f"{as_sentence(exc)} {advice}", exc.causes, self._course.answer) from None
         self._copy_if_due(place, version)
         return version
 
@@ -352,7 +362,9 @@ class Step:
             if copied.given is not None:
                 log.warning("Comity: %s", copied.given.in_words())
             for cause in copied.refused:
-                log.warning("Comity: some or all partners get no copy of %s: %s", place.name, cause.message)
+                log.warning(
+                    "Comity: %s was not copied to some or all partners: %s", place.name, cause.message
+                )
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)
@@ -362,14 +374,14 @@ class Step:
         shared = [place for place in self._inputs if isinstance(place, FromWriter)]
         first = {place.name: place for place in sorted(shared, key=lambda p: p.asset.partition, reverse=True)}
         for place in first.values():
-            with _refusing(ReadRefused, f"{place.name} is not read", self._course):
+            with _refusing(ReadRefused, f"Cannot read {place.name}", self._course):
                 place.input(self._course, loads=False)
 
     def _verify_tables(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""
         for place in self._inputs:
             if place.asset.table is not None and self._is_verified(place):
-                with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
+                with _refusing(ReadRefused, f"Cannot verify {place.name}", self._course):
                     self._input_version(place)
 
     def _verify_unread_inputs(self) -> None:
@@ -378,7 +390,7 @@ class Step:
             if (place.name, place.asset.partition) in self._course.reads:
                 continue
             if self._is_verified(place):
-                with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
+                with _refusing(ReadRefused, f"Cannot verify {place.name}", self._course):
                     self._input_version(place)
 
     def _commit(self) -> None:
@@ -388,19 +400,23 @@ class Step:
         course, written = self._course, list(self._written.values())
         for place in self._outputs:
             if id(place) not in self._written:
-                log.warning("Comity: %s was not written, so it stays as it was.", place.asset.slot.words())
+                log.warning(
+                    "Comity: The step did not write %s, so it is unchanged.", place.asset.slot.words()
+                )
         if written and course.has_permit:
             self._verify_unread_inputs()
         for place in written:
-            with _refusing(WriteRefused, f"{place.name} is not written", course):
+            with _refusing(WriteRefused, f"{place.name} was not written", course):
                 if place.verify(course) is not None:
                     # This records why the version is discarded, and raises the error.
                     place.commit(course)
         # A place that cannot stage is checked only once it has the table. No staged version is recorded before that.
         for place in sorted(written, key=lambda place: place.store is not None):
-            what = "is not written" if place.store is not None else "may be stored, and is not recorded"
+            what = (
+                "was not written" if place.store is not None else "may have been stored, but was not recorded"
+            )
             if place.asset.table is not None:
-                what = "is not recorded" if place.asset.writes_itself else "is not written"
+                what = "was not recorded" if place.asset.writes_itself else "was not written"
             with _refusing(WriteRefused, f"{place.name} {what}", course):
                 version = place.commit(course)
             if version is not None:
@@ -412,14 +428,15 @@ class Step:
         sentences = [sentence for _, sentence in withheld_sentences(asset.name, [version])]
         written = content.columns if content is not None else ()
         sentences += [
-            f"the permit replaces {source} by its name, and not {column}, which is made from it."
+            f"The permit masks column {source} by name, but does not mask column {column}, which is derived"
+            " from it."
             for column in set(asset.sources).intersection(written)
             - replaced_names(written, version.permitted)
             for source in replaced_names(asset.sources[column], version.permitted)
         ]
         if version.became != "promoted":
             way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
-            sentences.append(f"{asset.name} does not replace the version before: {way}")
+            sentences.append(f"The new version of {asset.name} does not replace the previous version: {way}")
         if (copied := version.copied) is not None:
             form = RefusalForm(course.form.run, course.name, [asset.name], "")
             sentences.append(copied.given.in_words() if copied.given is not None else "")
@@ -458,16 +475,18 @@ def _governed(
         block._reach_writers()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
             # The permit is for the other outputs, and a block cannot leave one out.
-            raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes, course.answer)
+            raise StepRefused(
+                f"Step {form.step} was refused: {asking.listed(causes)}.", causes, course.answer
+            )
         permitted = course.all_permitted()
         for place in outputs:
-            with _refusing(WriteRefused, f"{place.name} is not materialized", course):
+            with _refusing(WriteRefused, f"Cannot materialize {place.name}", course):
                 place.require_room(course)
         block._verify_tables()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
             course.start(permitted, has_read=bool(course.reads))
             for place in outputs:
-                with _refusing(WriteRefused, f"{place.name} is not materialized", course):
+                with _refusing(WriteRefused, f"Cannot materialize {place.name}", course):
                     place.begin(course)
         course.client.work_begins(log.warning)
         for output in permitted:
@@ -485,7 +504,8 @@ def _governed(
     except BaseException as exc:
         if isinstance(exc, SystemExit):
             log.warning(
-                "Comity: the block of step %s was left by an exit, so nothing is recorded.", form.step
+                "Comity: SystemExit was raised inside the `with` block of step %s, so nothing was recorded.",
+                form.step,
             )
         course.say_failed()
         course.explain(exc, form.step)
@@ -502,7 +522,7 @@ def _permitted_course(
     form = replace(form, context=measure_context(code), wait_s=wait_s)
 
     def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
-        text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
+        text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
         log.warning(text, form.step, left_s, needs, answer.intent[: asking.INTENT_SHOWN])
 
     if isinstance(node, LocalNode) and not is_listening(node.home):
@@ -513,7 +533,7 @@ def _permitted_course(
         client = PatientClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
     except ConfigError as exc:
-        raise unavailable(f"step {form.step} cannot be decided", exc) from exc
+        raise unavailable(f"Cannot get a decision for step {form.step}", exc) from exc
     for number, place in enumerate(places):
         asset, store, is_input = place.asset, place.store, number < len(form.inputs)
         if problem := name_problem(place.name, governed):
@@ -522,9 +542,9 @@ def _permitted_course(
         if isinstance(store, NamedFile) and not place.name.startswith(OUTSIDE):
             problem = file_problem(asset.name, asset.partition, store.file, governed, is_input=is_input)
         if problem:
-            raise ConfigError(f"{asset.file} is not {asset.slot.words()}: {problem}")
+            raise ConfigError(f"Cannot use {asset.file} for {asset.slot.words()}: {problem}")
     if causes := foreign_output_causes([output.asset for output in form.outputs], governed):
-        raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes)
+        raise StepRefused(f"Step {form.step} was refused: {asking.listed(causes)}.", causes)
     try:
         answer = asking.decided(client, form, wait_max_s, tell, code.root)
     except NodeError as exc:
@@ -540,7 +560,9 @@ def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[N
     try:
         yield
     except CopyFailedError as exc:
-        raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
+        raise unusable(
+            kind, "The asset was materialized, but has not been copied to partners yet", exc
+        ) from exc
     except Exception:
         # A second intent may have replaced the answer meanwhile.
         with refusing(kind, what, course.answer):
@@ -551,7 +573,7 @@ def _with_authority(
     form: StepForm, credential: str, ticket: Path | str | None, node: NodePlace | None
 ) -> StepForm:
     if credential and ticket is not None:
-        raise ConfigError("a step takes the credential of automation, or a ticket, not both")
+        raise ConfigError("A step accepts either an automation `credential` or a `ticket`, not both.")
     credential, requester = who_asks(credential, None, ticket, node)
     facts = TicketFacts(form.run, form.job, (), (), form.purpose)
     credential, signed = authority(

@@ -97,7 +97,10 @@ class WithCaller(Unstaged):
 
     def parsed(self, version: StoredVersion[Any]) -> object:
         if is_batch_frame(version.content):
-            raise ConfigError("its rows stay in Spark: ask for them with read(name, pyspark.sql.DataFrame)")
+            raise ConfigError(
+                "The asset's rows are in Spark and are not collected. Read it with read(name,"
+                " pyspark.sql.DataFrame)."
+            )
         return arrow_table(version.content() if callable(version.content) else version.content)
 
     def require_room(self, course: Course) -> None:
@@ -123,7 +126,7 @@ class WithCaller(Unstaged):
     def _content_of(self, loaded: object) -> tuple[MeasuredVersion, object]:
         if is_batch_frame(loaded):
             return loaded_content(loaded)
-        table = require_table(loaded, "what `load` returns")
+        table = require_table(loaded, "The return value of `load`")
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
@@ -143,7 +146,9 @@ class WithCaller(Unstaged):
             content, _ = loaded_content(loaded)
             seen = seen_in(spark_frames.with_all_columns(self._table, self._load))
             if seen is None or content.bound_by == "nothing":
-                raise unwritable("output_not_bound", "`load` returns no table", asset=held.permitted.asset)
+                raise unwritable(
+                    "output_not_bound", "`load` did not return a table.", asset=held.permitted.asset
+                )
             return as_applied(within_permit(content, seen, held, summary))
         if (lake := snapshot(self.asset, loaded)) is not None:
             if not self._has_looked:
@@ -154,7 +159,9 @@ class WithCaller(Unstaged):
         content = placed_content(lambda *_: loaded, held, summary, must_see=held.must_see)
         if content.bound_by == "nothing":
             raise unwritable(
-                "output_not_bound", "what `load` returns has no lasting digest", asset=held.permitted.asset
+                "output_not_bound",
+                "The return value of `load` has no stable content hash.",
+                asset=held.permitted.asset,
             )
         return as_applied(content)
 
@@ -177,7 +184,7 @@ class WithLocalNode(Unstaged):
     def _content(self) -> tuple[MeasuredVersion, object]:
         file = read_file(self.file)
         if file is None:
-            raise FileMissingError(f"there is no file of {self.asset.slot.words()} yet, at {self.file}")
+            raise FileMissingError(f"There is no file for {self.asset.slot.words()} at {self.file} yet.")
         return MeasuredVersion(file.digest, file.size, PICKLE), file.data
 
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:

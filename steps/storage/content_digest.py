@@ -50,7 +50,7 @@ def content_digest(value: object) -> MeasuredVersion:
         raise
     except Exception as exc:  # a value's own class may raise anything
         raise UnhashableError(
-            f"{with_article(type(value).__name__)} cannot be hashed: {type(exc).__name__}"
+            f"cannot hash {with_article(type(value).__name__)}: {type(exc).__name__}"
         ) from exc
 
 
@@ -155,13 +155,13 @@ class _Hashing:
     def take(self, value: object) -> None:
         self.left -= 1
         if self.left < 0:
-            raise UnhashableError(f"the value has more than {PARTS_MAX:,} parts")
+            raise UnhashableError(f"the value has more than {PARTS_MAX:,} elements")
         plain = _plain(value)
         if plain is not None:
             self._update(*plain)
             return
         if id(value) in self._above:
-            raise UnhashableError("the value contains itself")
+            raise UnhashableError("the value contains a circular reference")
         self._above.append(id(value))
         if isinstance(value, Mapping):
             entries = cast("Mapping[object, object]", value)

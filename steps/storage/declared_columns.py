@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.steps.permits.checking import Result
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import pluralize, unwritable
 
 if TYPE_CHECKING:
     from comity.node.subjects.subject_index import Subjects
@@ -53,7 +53,7 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
     for column, wanted in declared.types.items():
         actual = types.get(column)
         if actual is not None and not same_type(actual, wanted):
-            message = f"the column {column!r} is of type {actual}; declared is {wanted}"
+            message = f"Column {column!r} has type {actual}, but is declared as {wanted}."
             raise unwritable("staged_type_differs", message, type=actual)
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
@@ -63,6 +63,6 @@ def require_declared(result: Result, schema: Any, declared: DeclaredColumns) -> 
                 outsides[column] += count_outside(batch, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
         if outside:
-            message = f"rows of another partition, by the column {column!r}: {outside}"
+            message = f"Found {pluralize(outside, 'row')} outside this partition, based on the values of {column!r}."
             raise unwritable("staged_rows_of_another_partition", message, rows=outside)
     return subjects_in(declared.subject, result.names, result.parts_of) if declared.subject else None

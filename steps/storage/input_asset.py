@@ -19,6 +19,7 @@ from comity.steps.storage.port import (
     words_of,
 )
 from comity.steps.storage.samples_and_previews import IN_PLACE, is_kept_apart
+from comity.steps.tables.formats import as_sentence
 
 C = TypeVar("C")
 
@@ -36,16 +37,17 @@ def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
     first, *others = answer.causes or [TermForm("read_refused")]
     remedy = ""
     if answer.put_back:
-        remedy = "that version is not kept here any more, or was changed: materialize the asset again"
+        remedy = "That version is no longer stored here or has been modified. Materialize the asset again."
     elif first.code == "content_changed":
-        remedy = "materialize the asset again, or restore the recorded data"
+        remedy = "Materialize the asset again, or restore the recorded data."
         if answer.media_type.startswith(LAKE_TABLE):
             remedy += (
-                ". If the table was compacted, run `comity adopt` for the asset. With `comity.step`, append an empty"
-                " table instead. If the reader pins an earlier version, load the newest one"
+                " If the table was compacted, run `comity adopt` for the asset or, if you use"
+                " `comity.step`, append an empty table. If the reader is pinned to an earlier version, load"
+                " the latest version instead."
             )
     if remedy and not partners:
-        first = replace(first, message=f"{first.message or first.code}; {remedy}")
+        first = replace(first, message=f"{as_sentence(first.message or first.code)} {remedy}")
     return [first, *others]
 
 
@@ -142,8 +144,8 @@ def admitted(
     if recorded is not None:
         return recorded
     causes = why_refused(answer, partners=asset.partners)
-    reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{words_of(asset.name, partition)} is not admitted: {reasons} ({version.where})"
+    reasons = "; ".join((cause.message or cause.code).removesuffix(".") for cause in causes)
+    message = f"Input {words_of(asset.name, partition)} ({version.where}) was rejected: {reasons}."
     raise NotAdmittedError(message, causes, version.digest)
 
 
@@ -210,4 +212,4 @@ def decoded_sidecar(sidecar: str) -> bytes:
     try:
         return base64.b64decode(sidecar, validate=True)
     except ValueError as exc:
-        raise FileError(f"the node's sidecar is not base64: {exc}") from exc
+        raise FileError(f"The sidecar returned by the node is not valid base64: {exc}") from exc

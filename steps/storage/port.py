@@ -41,8 +41,8 @@ TOGETHER_BYTES: Final = 64 * 1_048_576
 much as a disk writes in about a second."""
 
 NO_KEY: Final = (
-    "is sealed, and only a governed step gets its key, under a permit. Read it in a step that writes a governed asset,"
-    " outside of audit mode. In Dagster, pass the definitions through govern(defs)"
+    "is sealed, and its key is available only to a governed step with a permit. Read it in a step that"
+    " writes a governed asset and is not in audit mode. In Dagster, pass the definitions to govern(defs)."
 )
 
 P = TypeVar("P", bound="StorableTable")
@@ -254,7 +254,7 @@ class Storage(ABC, Generic[P, S]):
     def to_seal(self, prepared: P, heading: Heading, key: bytes) -> P:
         """A prepared table that `stage` writes sealed. Raises: FileError: this store cannot seal."""
         del prepared, key
-        raise FileError(f"this store cannot seal {heading.asset}")
+        raise FileError(f"Cannot seal {heading.asset}, because this store does not support sealing.")
 
     def to_salt(self, prepared: P) -> P:
         """A prepared table that gets a salted digest. A store that has no place for a salt leaves it as it is."""

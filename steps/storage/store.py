@@ -30,7 +30,7 @@ VERSIONS_MAX: Final = 1_000
 def require_versions(versions: int) -> None:
     """Raises: ConfigError: a store cannot keep so many earlier versions."""
     if not 0 <= versions <= VERSIONS_MAX:
-        raise ConfigError(f"versions is {versions}, not from 0 to {VERSIONS_MAX}")
+        raise ConfigError(f"`versions` must be between 0 and {VERSIONS_MAX}, got {versions}.")
 
 
 class Store(ABC):

@@ -19,10 +19,17 @@ from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
-from comity.protocol.writing.spelling import column_spelled, with_article
+from comity.protocol.writing.spelling import column_spelled
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
-from comity.steps.tables.formats import Format, UnwritableError, is_table, streams_itself, unwritable
+from comity.steps.tables.formats import (
+    FileFormatError,
+    Format,
+    UnwritableError,
+    is_table,
+    streams_itself,
+    unwritable,
+)
 from comity.steps.tables.frame_layout import flatten_frame, with_layout
 from comity.steps.tables.pandas_types import (
     ARROW_ERRORS,
@@ -94,7 +101,7 @@ def shows_no_value(function: Callable[_P, _R]) -> Callable[_P, _R]:
             raise
         except Exception as exc:  # noqa: BLE001  # a value's own class may raise anything
             kind = type(exc).__name__
-        raise unwritable("not_a_table", f"the table cannot be handled: {kind}")
+        raise unwritable("not_a_table", f"Cannot process the table ({kind}).")
 
     return shielded
 
@@ -144,12 +151,13 @@ def arrow_table(value: object) -> Table:
     if value is None:
         raise unwritable(
             "not_a_table",
-            "there is no value to write: return a table, or annotate the function with -> None if it writes by itself",
+            "There is no value to write. Return a table, or annotate the function with -> None if it writes"
+            " its own output.",
         )
     raise unwritable(
         "not_a_table",
-        f"{with_article(type(value).__name__)} is not a table: return a pandas DataFrame or an Arrow table, or"
-        " give this asset another IO manager",
+        f"Expected a table, got {type(value).__name__}. Return a pandas DataFrame or an Arrow table, or use"
+        " a different IO manager for this asset.",
     )
 
 
@@ -161,7 +169,7 @@ def _require_known_to_arrow(value: Any) -> None:
     for name, kind in value.schema.items():
         if match := _POLARS_ONLY.search(str(kind)):
             message = (
-                f"the column {name!r} is of type {match[0]}, which only polars has: cast it to another type"
+                f"Column {name!r} has type {match[0]}, which exists only in Polars. Cast it to another type."
             )
             raise unwritable("column_not_writable", message, column=name)
 
@@ -231,11 +239,13 @@ def format_error(table: Table, form: Format) -> UnwritableError:
             _encode_table(table.select([position]), form)
         except ARROW_ERRORS:
             message = (
-                f"the column {field.name!r} cannot be written to a {form} file: {_suggest_conversion(field)}"
+                f"Cannot write column {field.name!r} to a {form} file, because {_suggest_conversion(field)}."
             )
             return unwritable("column_not_writable", message, column=field.name)
     kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
-    return unwritable("column_not_writable", f"no {form} file can hold all of {kinds}")
+    return unwritable(
+        "column_not_writable", f"Cannot write this combination of columns to a {form} file: {kinds}"
+    )
 
 
 def _suggest_conversion(field: Any) -> str:
@@ -316,7 +326,9 @@ def _read_within(file: ParquetReader, bounds: ReadBounds) -> Table:
     rows = file.rows
     if bounds.rows is not None and rows != bounds.rows:
         raise unwritable(
-            "rows_not_as_signed", f"the file says {rows} rows, its record {bounds.rows}", rows=rows
+            "rows_not_as_signed",
+            f"The file declares {rows} rows, but its record specifies {bounds.rows}.",
+            rows=rows,
         )
     _check_size(rows * len(file.names) * CELL_BYTES_MIN, bounds)
     check_names(file.names, recorded=False)
@@ -346,8 +358,8 @@ def _check_size(size: int, bounds: ReadBounds) -> None:
     if size > bounds.bytes_max:
         raise unwritable(
             "table_too_large",
-            f"the table takes more than {bounds.bytes_max} bytes in memory, the limit for partners' tables: give the"
-            " IO manager a larger partner_bytes_max if it is wanted",
+            f"The table uses more than {bounds.bytes_max} bytes of memory, which is the limit for partner"
+            " tables. To load it anyway, increase the IO manager's `partner_bytes_max`.",
             bytes_max=bounds.bytes_max,
         )
 
@@ -360,13 +372,14 @@ def column_names(table: Any) -> list[str]:
 def parsing(form: Format) -> Generator[None]:
     """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
     hints: dict[Format, str] = {
-        "csv": ": UTF-8, with as many cells in each row as the header has names",
-        "parquet": ': for a CSV file, set `format = "csv"`',
+        "csv": "It must be UTF-8, and every row must have as many fields as the header.",
+        "parquet": 'If it is a CSV file, set `format = "csv"`.',
     }
     try:
         yield
     except (pa.ArrowException, ValueError, OSError):
-        raise unwritable("not_a_table", f"the bytes are not a {form} table{hints[form]}") from None
+        name, setting = ("Parquet", "format") if form == "parquet" else ("CSV", "")
+        raise FileFormatError(f"The file is not a valid {name} file.", hints[form], setting) from None
 
 
 def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
@@ -377,16 +390,17 @@ def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
     places: dict[object, int] = {}
     for place, name in enumerate(names, 1):
         if problem := _name_problem(name, recorded=recorded):
-            raise unwritable("columns_not_named", f"column {place} {problem}")
+            raise unwritable("columns_not_named", f"Column {place} {problem}")
         if name in places:
             raise unwritable(
                 "columns_not_named",
-                f"columns {places[name]} and {place} are both called {name!r}: rename one of them",
+                f"Columns {places[name]} and {place} are both named {name!r}. Rename one of them.",
             )
         places[name] = place
     if recorded and len(places) > COLUMNS_MAX:
         message = (
-            f"the table has {len(places)} columns, and a record can name {COLUMNS_MAX}: write several tables"
+            f"The table has {len(places)} columns, but a record can list at most {COLUMNS_MAX}. Split it"
+            " into several tables."
         )
         raise unwritable("columns_not_named", message)
 
@@ -394,13 +408,22 @@ def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
 def _name_problem(name: object, *, recorded: bool) -> str:
     if not isinstance(name, str):
         kind = type(name).__name__
-        return f"is called {name!r}, which is not a string ({kind}): set df.columns = df.columns.map(str)"
+        return (
+            f"has the name {name!r}, which is of type {kind} instead of a string. Convert the names with"
+            " df.columns = df.columns.map(str)."
+        )
     if _HALF_LETTER.search(name):
-        return f"is called {name!a}, which has a character that UTF-8 cannot hold: rename it"
+        return (
+            f"has the name {name!a}, which contains a character that cannot be encoded as UTF-8. Rename the"
+            " column."
+        )
     if recorded and not name:
-        return "has no name: give it one"
+        return "has no name. Give it a name."
     if recorded and (length := len(column_spelled(name))) > COLUMN_CHARS_MAX:
-        return f"has a name of {length} characters, and a record can hold {COLUMN_CHARS_MAX}: give it a shorter one"
+        return (
+            f"has a name of {length} characters, but a record allows at most {COLUMN_CHARS_MAX}. Use a"
+            " shorter name."
+        )
     return ""
 
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
 from comity.steps.tables.data_frames import in_kind, kind_of
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import pluralize, unwritable
 from comity.steps.tables.pandas_types import TEXTS, decoded
 
 Window: TypeAlias = tuple[datetime, datetime]
@@ -146,9 +146,9 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
     if named is None:
         raise unwritable(
             "partitions_not_mapped",
-            f"the table has no column {', '.join(map(repr, columns))}, which partition_expr names, so it cannot be"
-            f" split into its {len(belongs)} partitions: return it with this column, or return a dict of tables by"
-            " partition",
+            f"Cannot split the table into its {len(belongs)} partitions, because `partition_expr` refers to"
+            f" {', '.join(map(repr, columns))}, which is missing from the table. Include the partition"
+            " columns, or return a dict that maps each partition key to a table.",
         )
     left = pa.array([True] * named.num_rows, pa.bool_())
     tables: dict[str, object] = {}
@@ -163,7 +163,10 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
         else:
             tables[partition] = in_kind(table.filter(rows), kind_of(value))
     if outside := pc.sum(left).as_py():
-        message = f"rows of no partition of this run, by {', '.join(map(repr, columns))}: {outside}"
+        message = (
+            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
+            f" {', '.join(map(repr, columns))}."
+        )
         raise unwritable("staged_rows_of_another_partition", message, rows=outside)
     return tables
 

@@ -161,7 +161,8 @@ def columns_computed(value: Any) -> Iterator[Column]:
             yield from columns_in_memory(batch)
         if rows and is_relation(value) and _is_used_up(value):
             raise unwritable(
-                "not_a_table", "the relation gives its rows only once: return them as a table of Arrow"
+                "not_a_table",
+                "The relation can be read only once. Return its rows as an Arrow table instead.",
             )
     elif is_table(value) and kind_of_class(value.__class__) is None and not is_spark(value.__class__):
         yield from columns_in_memory(pa.table(value))

@@ -91,9 +91,9 @@ def column_names(data: bytes) -> list[str]:
     try:
         names = next((row for row in csv.reader(lines) if row), None)
     except csv.Error as exc:
-        raise ValueError("a name is too long") from exc
+        raise ValueError("a column name is too long") from exc
     if names is None:
-        raise ValueError("there is no header")
+        raise ValueError("missing header")
     # A byte that is no letter cannot be encoded.
     "".join(names).encode()
     return [name or f"Unnamed: {position}" for position, name in enumerate(names)]
@@ -193,7 +193,10 @@ def csv_bytes(frame: Any) -> bytes:
             character, after which Arrow skips rows.
     """
     if any(not name or "\0" in name for name in frame.columns):
-        message = "a column has an empty name, or one with a NUL character, which CSV cannot hold: rename it"
+        message = (
+            "A column name is empty or contains a NUL character, so it cannot be written to CSV. Rename the"
+            " column."
+        )
         raise unwritable("columns_not_named", message)
     sink = io.BytesIO()
     # Lists are written as numpy shows them, which leaves out most of a long one and the last digits of its numbers.

@@ -29,7 +29,7 @@ from typing import Any, Final, Literal, NoReturn, TypeAlias
 
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import pc, shows_no_value
-from comity.steps.tables.formats import CsvSettings, UnwritableError, unwritable
+from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, pluralize
 from comity.steps.tables.pandas_types import pandas_frame
 
 SAMPLE_ROWS: Final = 100
@@ -37,7 +37,7 @@ SAMPLE_ROWS: Final = 100
 _DECODED_BYTES: Final = 1_048_576
 _BEGINNING: Final = 100
 _UTF8: Final = "utf-8-sig"
-_SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+_SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
 _MARKS: Final = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -50,21 +50,24 @@ _STATA: Final = (
     *(bytes([release, order, 1]) for release in range(104, 116) for order in (1, 2)),
 )
 _SAS: Final = (bytes(12) + b"\xc2\xea\x81\x60", b"header record*******", b"**compressed** ")
+_PARQUET: Final = "a Parquet file"
+_EXPORT: Final = "Export the table as CSV."
+_DECOMPRESS: Final = "Save it without compression."
 _OTHER_FORMATS: Final = {
-    b"par1": 'a Parquet file: set `format = "parquet"`',
-    b"pk\3\4": "an Excel workbook or another ZIP archive: save the table as CSV",
-    b"\xd0\xcf\x11\xe0": "an Excel workbook: save the table as CSV",
-    b"\x1f\x8b": "compressed with gzip: write it without compression",
-    **dict.fromkeys((b"\xfd7zxz", b"(\xb5/\xfd", b"7z\xbc\xaf"), "compressed: write it without compression"),
-    **dict.fromkeys(_STATA, "a Stata file: export the table as CSV"),
-    **dict.fromkeys((b"$fl2", b"$fl3"), "an SPSS file: export the table as CSV"),
-    **dict.fromkeys(_SAS, "a SAS file: export the table as CSV"),
-    **dict.fromkeys((b"rdx2\n", b"rdx3\n", b"x\n\0\0"), "a data file of R: export the table as CSV"),
-    b"arrow1\0": "an Arrow or Feather file: export the table as CSV",
-    b"sqlite format 3\0": "an SQLite database: export the table as CSV",
-    b"%pdf-": "a PDF document: export the table as CSV",
-    **dict.fromkeys((b"<!doctype", b"<html"), "a web page: look there for the reason"),
-    **dict.fromkeys((b"<?xml", b'{"', b'[{"'), "XML or JSON: write the table as CSV"),
+    b"par1": (_PARQUET, 'Set `format = "parquet"`.'),
+    b"pk\3\4": ("an Excel workbook or another ZIP archive", _EXPORT),
+    b"\xd0\xcf\x11\xe0": ("an Excel workbook", _EXPORT),
+    b"\x1f\x8b": ("a gzip archive", _DECOMPRESS),
+    **dict.fromkeys((b"\xfd7zxz", b"(\xb5/\xfd", b"7z\xbc\xaf"), ("a compressed archive", _DECOMPRESS)),
+    **dict.fromkeys(_STATA, ("a Stata file", _EXPORT)),
+    **dict.fromkeys((b"$fl2", b"$fl3"), ("an SPSS file", _EXPORT)),
+    **dict.fromkeys(_SAS, ("a SAS file", _EXPORT)),
+    **dict.fromkeys((b"rdx2\n", b"rdx3\n", b"x\n\0\0"), ("an R data file", _EXPORT)),
+    b"arrow1\0": ("an Arrow or Feather file", _EXPORT),
+    b"sqlite format 3\0": ("an SQLite database", _EXPORT),
+    b"%pdf-": ("a PDF document", _EXPORT),
+    **dict.fromkeys((b"<!doctype", b"<html"), ("an HTML page", "Open it to check for an error message.")),
+    **dict.fromkeys((b"<?xml", b'{"', b'[{"'), ("XML or JSON", _EXPORT)),
 }
 """Files of other kinds, by their first bytes in small letters."""
 _UNMARKED: Final = re.compile(rb"[^\0]\0[^\0]\0|\0[^\0]\0[^\0]")
@@ -144,8 +147,8 @@ def with_commas(data: bytes) -> bytes:
     return data
 
 
-def _refuse(problem: str) -> NoReturn:
-    raise unwritable("not_a_table", f"the CSV file is not a table: {problem}")
+class _MissingHeaderError(FileFormatError):
+    """The first row appears to contain data instead of column names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +186,9 @@ class _File:
                 yield line, row
                 line = above + reader.line_num + 1
         except csv.Error:
-            _refuse(f"line {line}: the quotes of a cell are not closed, or text follows them")
+            raise FileFormatError(
+                f"Line {line} of the CSV file has an unclosed quote, or text after a closing quote."
+            ) from None
 
     def sample(self, above: int) -> Lines:
         """The first rows with a value."""
@@ -257,31 +262,47 @@ class _Table:
         cells = len(row) if len(row) != len(self.names) else len(list(filter(str.strip, row)))
         separated = _SEPARATORS.get(self.file.separator, repr(self.file.separator))
         cure = (
-            f"write a cell with {separated} in quotes"
+            f"Quote any field that contains {separated}."
             if cells > len(self.kept)
-            else "leave out the line if it is a note, or write NA into empty cells"
+            else "Remove the line if it is a note, or fill the empty fields with NA."
         )
-        names = f"line {self.above + 1} has {len(self.kept)} names"
-        _refuse(f"line {line} has {cells} cells, separated by {separated}, and {names}: {cure}")
+        raise FileFormatError(
+            f"Line {line} of the CSV file has {pluralize(cells, 'field')} separated by {separated}, but the"
+            f" header on line {self.above + 1} has {len(self.kept)}.",
+            cure,
+        )
 
 
 def _encoding_of(data: bytes, settings: CsvSettings) -> str:
     beginning = data.removeprefix(codecs.BOM_UTF8)[:_BEGINNING].lstrip().lower()
-    if other := next((kind for start, kind in _OTHER_FORMATS.items() if beginning.startswith(start)), ""):
-        _refuse(f"it is {other}")
+    for start, (kind, advice) in _OTHER_FORMATS.items():
+        if beginning.startswith(start):
+            raise FileFormatError(
+                f"The file is {kind}, not CSV.", advice, "format" if kind == _PARQUET else ""
+            )
     if b"ASCII SPSS PORT FILE" in data[:_BEGINNING]:
-        _refuse("it is an SPSS file: export the table as CSV")
+        raise FileFormatError("The file is an SPSS file, not CSV.", _EXPORT)
     marked = next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), "")
     if not marked and not settings.encoding and _UNMARKED.match(data):
-        order = "be" if data.startswith(b"\0") else "le"
-        _refuse(f'it seems to be UTF-16 without a byte-order mark: set `encoding = "utf-16-{order}"`')
+        likely = "utf-16-be" if data.startswith(b"\0") else "utf-16-le"
+        raise FileFormatError(
+            "The CSV file appears to be UTF-16 without a byte order mark.",
+            f'Set `encoding = "{likely}"`.',
+            "encoding",
+            replace(settings, encoding=likely),
+        )
     encoding = marked or settings.encoding or _UTF8
     if _is_binary(data, encoding):
-        _refuse("it is not text, but a binary file: export the table as CSV")
+        raise FileFormatError("The file contains binary data, not CSV.", _EXPORT)
     if codecs.lookup(encoding).name in ("utf-8", _UTF8):
         return _UTF8
     if not marked and not data.isascii() and _is_text(data, _UTF8):
-        _refuse(f"its letters are UTF-8, and not {encoding}: leave out `encoding`")
+        raise FileFormatError(
+            f"The CSV file is encoded as UTF-8, not {encoding}.",
+            "Remove the `encoding` setting.",
+            "encoding",
+            replace(settings, encoding=""),
+        )
     return encoding
 
 
@@ -307,10 +328,10 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
     above = settings.header - 1 if settings.header or not marked else marked[0].count("\n")
     file = _with_separator(file, above, settings.separator or (marked and marked[1]) or "")
     if not _is_text(file.data, file.encoding):
-        _refuse_letter(file)
+        _refuse_letter(file, settings)
     rows = file.sample(above)
     if not rows:
-        _refuse("it is empty: the first row has the names of the columns")
+        raise FileFormatError("The CSV file is empty.", "It must contain at least a header row.")
     first = 0 if settings.header else _fitting(rows)[1].index(True)
     names = rows[first][1]
     is_barred = file.separator == "|" and not names[0] and not names[-1]
@@ -322,14 +343,19 @@ def _recognised(file: _File, settings: CsvSettings) -> _Table:
     problem = _header_problem(rows[first:], header=bool(settings.header), units=settings.units)
     if titles := [(above, len(row)) for above, row in rows[:first] if not row[0].startswith("#")]:
         title, cells = titles[-1]
-        if "to have values" in problem:
-            problem = (
-                f"line {title} has {cells} cells, and line {line} has {len(names)}: give each column a name. In R,"
-                " leave out row names: row.names = FALSE"
+        if isinstance(problem, _MissingHeaderError):
+            raise FileFormatError(
+                f"Line {title} of the CSV file has {pluralize(cells, 'field')}, but line {line} has {len(names)}.",
+                "Give every column a name. In R, omit row names with row.names = FALSE.",
             )
-        problem = problem or f"line {title} does not have the names: set `header = {line}`"
+        problem = problem or FileFormatError(
+            f"Line {title} of the CSV file is not the header row.",
+            f"Set `header = {line}`.",
+            "header",
+            replace(settings, header=line),
+        )
     if problem:
-        _refuse(problem)
+        raise problem
     below = [row for _, row in rows[first + 1 :]]
     has_first = not below or any(row[0].strip() for row in below) or len(names) == 1
     kept = [place for place, name in enumerate(names) if name.strip() or (not place and has_first)]
@@ -359,9 +385,11 @@ def _with_separator(file: _File, above: int, separator: str) -> _File:
                 parts[candidate] = sum(fitting) / len(rows)
     best = [sign for sign, part in parts.items() if part == max(parts.values())]
     if len(best) > 1:
-        _refuse(
-            f"{' and '.join(_SEPARATORS[sign] for sign in best)} both separate its cells: set `separator` to the right"
-            " character"
+        raise FileFormatError(
+            "The CSV file's separator is ambiguous. Its fields could be separated by"
+            f" {' or '.join(_SEPARATORS[sign] for sign in best)}.",
+            "Set `separator` to the correct character.",
+            "separator",
         )
     file = replace(file, separator=separator or "".join(best) or ",")
     lines = [row[0] for _, row in file.sample(above)] if not best and separator != "," else []
@@ -373,26 +401,35 @@ def _with_separator(file: _File, above: int, separator: str) -> _File:
             continue
         is_other = separator and mark in _SEPARATORS
         if is_other or len(mark) > 1 or len({line.count(mark) for line in lines}) == 1:
-            cure = "write one character between them" if len(mark) > 1 else f'set `separator = "{mark}"`'
-            _refuse(
-                f'{mark[:1]!r} seems to separate its cells: {cure}, or set `separator = ","` if it is one column'
+            cure = "Use a single character between fields" if len(mark) > 1 else f'Set `separator = "{mark}"`'
+            raise FileFormatError(
+                f"The fields in the CSV file appear to be separated by {mark[:1]!r}.",
+                f'{cure}, or set `separator = ","` if the file has only one column.',
+                "separator",
             )
     return file
 
 
-def _refuse_letter(file: _File) -> NoReturn:
+def _refuse_letter(file: _File, settings: CsvSettings) -> NoReturn:
     """Refuse the file, naming the first byte that its encoding cannot decode, and the remedy."""
     line, row = next((numbered for numbered in file.rows(0) if _LOST in "".join(numbered[1])), (1, [_LOST]))
     column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
     text = file.text().read()
+    encoding = file.encoding.removesuffix("-sig").upper()
+    problem = (
+        f"Line {line}, column {column} of the CSV file contains a character that is not valid {encoding}."
+    )
     if file.encoding != _UTF8:
-        cure = "set `encoding` to the encoding of the file"
-    elif len(text) - len(text.encode("ascii", "ignore")) > 2 * text.count(_LOST):
-        cure = "other letters of the file are UTF-8, so this one is damaged: write the cell again"
-    else:
-        cure = 'set `encoding`, such as `encoding = "cp1252"` for Western European Windows'
-    _refuse(
-        f"line {line}, column {column}: a letter is not {file.encoding.removesuffix('-sig').upper()}: {cure}"
+        raise FileFormatError(problem, "Set `encoding` to the file's encoding.", "encoding")
+    if len(text) - len(text.encode("ascii", "ignore")) > 2 * text.count(_LOST):
+        raise FileFormatError(
+            problem, "Most other characters are valid UTF-8, so this one is corrupted. Correct the value."
+        )
+    raise FileFormatError(
+        problem,
+        'Set `encoding`, for example `encoding = "cp1252"` for Western European Windows.',
+        "encoding",
+        None if settings.encoding else replace(settings, encoding="cp1252"),
     )
 
 
@@ -457,10 +494,11 @@ def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[
                 continue
             if not decimal:
                 line, _ = next(islice(table.rows(), first, None))
-                _refuse(
-                    f"line {line}, column {table.kept[place] + 1} ({names[place]!r}): the sign in the number may be the"
-                    ' decimal sign or separate thousands: set `decimal = ","`, which reads 1.234 as 1234, or'
-                    ' `decimal = "."`, which reads 1,234 as 1234'
+                raise FileFormatError(
+                    f"The number on line {line}, column {table.kept[place] + 1} ({names[place]!r}) of the CSV"
+                    " file is ambiguous. It could contain either a decimal or a thousands separator.",
+                    'Set `decimal = ","` to read 1.234 as 1234, or `decimal = "."` to read 1,234 as 1234.',
+                    "decimal",
                 )
             texts = texts.set_column(place, names[place], pc.if_else(changes, number, column))
             changed.append(names[place])
@@ -473,8 +511,8 @@ def _are_numbers(column: Any, sign: str) -> bool:
     return bool(pc.all(pc.or_(numbers, nothing), min_count=0).as_py())
 
 
-def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> str:
-    """Why the first row may not have the names, and the setting that decides. Empty if the row has the names.
+def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> FileFormatError | None:
+    """Return an error if the first row may not be the header, or None if it is.
 
     Names are unlike the cells below them: text above numbers. A row is no names if a cell goes on below, as `4711` does
     above `4712`. Years and other labels in a series may be names all the same.
@@ -507,20 +545,37 @@ def _header_problem(rows: Lines, *, header: bool, units: bool | None) -> str:
         )
         cures = [] if wrong or header else [f"`header = {lines[other]}`"]
         if is_named and has_units:
-            cures += [f"`units = true` if line {lines[1]} has units", "`units = false` if it is a row"]
+            cures += [f"`units = true` if line {lines[1]} contains units", "`units = false` if it is data"]
         elif is_named:
             cures.append(f"`header = {lines[0]}`")
         if cures:
-            return f"line {lines[0]} or line {lines[other]} may have the names: set {', or '.join(cures)}"
-        return f"the names are in lines {lines[0]} and {lines[other]}: write one name for each column into one line"
-    if roles[0] == "values":
-        if cells[0] in cells[1:] and not any(map(_VALUE.fullmatch, cells[0])) and len(cells[0]) > 1:
-            return f"line {lines[cells.index(cells[0], 1)]} repeats line {lines[0]}: leave it out if it has the names"
-        return (
-            f"line {lines[0]} seems to have values, and no names of columns: write the names above them, or set"
-            f" `header` to the line with the names (`header = {lines[0]}` if these are the names)"
+            return FileFormatError(
+                f"The header of the CSV file could be on line {lines[0]} or line {lines[other]}.",
+                f"Set {', or '.join(cures)}.",
+                "header",
+            )
+        return FileFormatError(
+            f"The header of the CSV file spans lines {lines[0]} and {lines[other]}.",
+            "Put one name for each column on a single line.",
         )
-    return fault and f"line {lines[0]}: {fault}"
+    if roles[0] == "values":
+        return _explain_missing_header(lines, cells)
+    return FileFormatError(f"Invalid header on line {lines[0]} of the CSV file: {fault}") if fault else None
+
+
+def _explain_missing_header(lines: Sequence[int], cells: Sequence[Row]) -> FileFormatError:
+    """Return the error for a first row that looks like data. It may also be a header that is repeated below."""
+    if cells[0] in cells[1:] and not any(map(_VALUE.fullmatch, cells[0])) and len(cells[0]) > 1:
+        return FileFormatError(
+            f"Line {lines[cells.index(cells[0], 1)]} of the CSV file repeats line {lines[0]}.",
+            "If it is a repeated header, remove it.",
+        )
+    return _MissingHeaderError(
+        f"Line {lines[0]} of the CSV file appears to contain data instead of column names.",
+        "Add a header row above it, or set `header` to the number of the header line"
+        f" (`header = {lines[0]}` if this line is the header).",
+        "header",
+    )
 
 
 def _names_fault(names: Row, below: Sequence[Row]) -> str:
@@ -528,9 +583,9 @@ def _names_fault(names: Row, below: Sequence[Row]) -> str:
     places: dict[str, int] = {}
     for place, name in enumerate(map(str.strip, names)):
         if not name and place and any(row[place].strip() for row in below if place < len(row)):
-            return f"column {place + 1} has values and no name: give it one"
+            return f"column {place + 1} contains values but has no name. Give it a name."
         if name and places.setdefault(name, place) != place:
-            return f"columns {places[name] + 1} and {place + 1} are both called {name!r}: rename one of them"
+            return f"columns {places[name] + 1} and {place + 1} are both named {name!r}. Rename one of them."
     return ""
 
 

@@ -202,7 +202,7 @@ def _select_columns(table: Any, columns: Sequence[str]) -> Any:
     if missing := [name for name in columns if name not in names]:
         raise unwritable(
             "column_missing",
-            f"the metadata `columns` of the input names {missing[0]!r}, and the table has no such column",
+            f"The input's `columns` setting lists {missing[0]!r}, but the table has no such column.",
             column=str(missing[0]),
         )
     return table[list(columns)] if isinstance(table, pd.DataFrame) else table.select(list(columns))
@@ -221,8 +221,8 @@ def _joined(tables: Sequence[Table]) -> Table:
     except pa.ArrowException:
         raise unwritable(
             "partitions_not_mapped",
-            "the types of a column differ between partitions, so they are not one table: annotate the input as a"
-            " dict of tables, and join them there",
+            "Cannot combine the partitions into one table, because a column's type differs between them."
+            " Annotate the input as a dict of tables, and combine them in your function.",
         ) from None
 
 

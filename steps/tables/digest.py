@@ -101,8 +101,8 @@ def _plain_column(name: str, column: Any) -> Any:
     if wanted is None:
         raise unwritable(
             "column_not_writable",
-            f"the column {name!r} is of type {kind}, which a database table is not given: cast it to a"
-            " plain type, or make each of its fields a column",
+            f"Column {name!r} has type {kind}, which Comity cannot store in a database table. Cast it to a"
+            " primitive type, or flatten each of its fields into its own column.",
             column=name,
         )
     if kind == wanted:
@@ -112,7 +112,7 @@ def _plain_column(name: str, column: Any) -> Any:
     except pa.ArrowException:
         raise unwritable(
             "column_not_writable",
-            f"values of the column {name!r} lose something as {wanted}: round them first",
+            f"The values in column {name!r} would lose precision if stored as {wanted}. Round them first.",
             column=name,
         ) from None
 

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeAlias, cast
 from comity.steps.tables.formats import unwritable
 
 _INSTEAD: Final = {
-    "UHUGEINT": "HUGEINT, or to VARCHAR",
-    "TIME WITH TIME ZONE": "TIMESTAMPTZ, or to VARCHAR",
+    "UHUGEINT": "HUGEINT or VARCHAR",
+    "TIME WITH TIME ZONE": "TIMESTAMPTZ or VARCHAR",
     # Arrow gets DuckDB's internal bytes.
     "BIT": "VARCHAR",
 }
@@ -68,8 +68,11 @@ def require_whole_in_arrow(relation: Any) -> None:
     """Raise `UnwritableError` if the values of a relation's column would change in Arrow."""
     for name, kind in zip(relation.columns, relation.types, strict=True):
         if lost := _lossy_type(kind):
-            words = f"the column {name!r} is of type {kind}, of which a part would be lost"
-            message = f"{words}: cast it to {_INSTEAD[lost]}"
+            words = (
+                f"Column {name!r} has type {kind}, which cannot be converted to Arrow without losing"
+                " information."
+            )
+            message = f"{words} Cast it to {_INSTEAD[lost]}."
             raise unwritable("column_not_writable", message, column=str(name))
 
 

@@ -24,12 +24,31 @@ FORMATS: Final[dict[str, Format]] = {"parquet": "parquet", "csv": "csv"}
 class UnwritableError(ComityError):
     """A value cannot be brought within its permit, or is not a table that can be written or read.
 
-    `cause` has a stable code with parameters.
+    Attributes:
+        cause: a stable code with parameters, and the full message.
+        problem: the message without its final advice, for callers that give different advice.
     """
 
-    def __init__(self, cause: TermForm) -> None:
+    def __init__(self, cause: TermForm, problem: str = "") -> None:
         super().__init__(cause.message or cause.code)
         self.cause = cause
+        self.problem = problem or as_sentence(self)
+
+
+class FileFormatError(UnwritableError):
+    """A file cannot be parsed as a table, or can be parsed in more than one way.
+
+    Attributes:
+        advice: how to fix the problem.
+        setting: the name of the setting that `advice` suggests changing, if any.
+        retry: the CSV settings to try next, if the file's content suggests some.
+    """
+
+    def __init__(
+        self, problem: str, advice: str = "", setting: str = "", retry: CsvSettings | None = None
+    ) -> None:
+        super().__init__(TermForm("not_a_table", message=f"{problem} {advice}".rstrip()), problem)
+        self.advice, self.setting, self.retry = advice, setting, retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,23 +74,35 @@ class CsvSettings:
 
     def __post_init__(self) -> None:
         if len(self.separator) > 1 or self.separator in ('"', "\r", "\n", "\0"):
-            raise ConfigError('separator is one character, such as ";"')
+            raise ConfigError('separator must be a single character, such as ";".')
         if self.decimal not in ("", ",", "."):
-            raise ConfigError('decimal is "," or "."')
+            raise ConfigError('decimal must be "," or ".".')
         if self.header < 0:
-            raise ConfigError("header is the number of a line, from 1")
+            raise ConfigError("header must be a line number, starting at 1.")
         try:
             "".encode(self.encoding or "utf-8")
         except (LookupError, ValueError) as exc:
-            raise ConfigError('encoding is the name of a text encoding, such as "cp1252"') from exc
+            raise ConfigError('encoding must be the name of a text encoding, such as "cp1252".') from exc
 
 
 class UnhashableError(ComityError):
     """The content of a value cannot be hashed in a way that another process would repeat."""
 
 
-def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableError:
-    return UnwritableError(TermForm(code, parameters, message=message))
+def unwritable(code: str, problem: str, advice: str = "", /, **parameters: int | str) -> UnwritableError:
+    """Build an error. Pass `advice` separately if a caller may need to replace it."""
+    return UnwritableError(TermForm(code, parameters, message=f"{problem} {advice}".rstrip()), problem)
+
+
+def as_sentence(message: object) -> str:
+    """Return a message with final punctuation, so that another sentence can follow it."""
+    text = str(message).rstrip()
+    return text if text.endswith((".", "?", "!")) else f"{text}."
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "1 row" or "2 rows"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def is_spark(kind: type) -> bool:

@@ -92,9 +92,9 @@ def _name_index_levels(frame: Any) -> list[str]:
         name = generated if original is None else original
         if original is None and pd.api.types.is_integer_dtype(index.get_level_values(level)):
             # Copy detection takes these for row numbers, so IDs in such a level would lose their class.
-            raise index_error("has unnamed integers that could be IDs")
+            raise index_error("contains unnamed integers that could be IDs")
         if not isinstance(name, str) or name in (*names, *map(str, frame.columns)):
-            raise index_error("has a name that is not a string, or that a column already has")
+            raise index_error("has a name that is not a string or that duplicates a column name")
         names.append(name)
     return names
 
@@ -108,8 +108,8 @@ def _has_only_row_numbers(index: Any) -> bool:
 def index_error(problem: str) -> UnwritableError:
     return unwritable(
         "index_named",
-        f"the table's index {problem}. Name it with rename_axis(), turn it into columns with reset_index(), or"
-        " remove it with reset_index(drop=True)",
+        f"The table's index {problem}. Name it with rename_axis(), convert it to columns with reset_index(),"
+        " or remove it with reset_index(drop=True).",
     )
 
 

@@ -84,7 +84,7 @@ class FileView(io.RawIOBase):
         """
         data = os.pread(self._opened.handle, self._opened.size - self._at if size < 0 else size, self._at)
         if not self._opened.is_unchanged:
-            raise OSError("the file was changed while it was read")
+            raise OSError("the file was modified while it was being read")
         self._at += len(data)
         return data
 

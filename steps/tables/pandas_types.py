@@ -247,7 +247,7 @@ def _with_maps(frame: Any) -> Any:
     try:
         table = _table_of(frame.assign(**dict.fromkeys(maps)))
     except ARROW_ERRORS:
-        raise unwritable("column_not_writable", "a column cannot be written") from None
+        raise unwritable("column_not_writable", "One of the columns cannot be converted to Arrow.") from None
     for name, column in maps.items():
         table = table.set_column(table.column_names.index(name), name, column)
     return table
@@ -275,9 +275,10 @@ def _maps(name: str, cells: list[Any]) -> Any:
     if keys is None or keys.null_count or any(repeats):
         raise _unwritable(
             name,
-            f"column {name!r} cannot be written: its lists hold pairs, as pandas reads a map. The keys need one type"
-            " and have to differ in each list, and the values need one type. Otherwise give each pair a row:"
-            f" df.explode({name!r})",
+            f"Cannot write column {name!r}, which contains lists of key-value pairs (the way pandas"
+            " represents a map). The keys must share one type and be unique within each list, and the"
+            " values must share one type. Alternatively, put each pair in its own row with"
+            f" df.explode({name!r}).",
         )
     starts = accumulate((len(row or ()) for row in rows), initial=0)
     offsets = [None if row is None else start for row, start in zip([*rows, ()], starts, strict=True)]
@@ -309,8 +310,9 @@ def _conversion_error(name: str, column: Any) -> UnwritableError | None:
     except UnicodeError:
         return _unwritable(
             name,
-            f"column {name!r} cannot be written: a string has a character that UTF-8 cannot hold, such as half of an"
-            f" emoji that was cut off. Replace it: df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8')",
+            f"Cannot write column {name!r}, because a string contains a character that cannot be encoded as"
+            " UTF-8, such as half of a truncated emoji. Replace such characters with"
+            f" df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8').",
         )
     except ARROW_ERRORS:
         return _mixed_types_error(name, column)
@@ -321,23 +323,30 @@ def _mixed_types_error(name: str, column: Any) -> UnwritableError:
     """The error for a column whose values have no type in common. It shows none of them."""
     kinds = sorted(set(map(_kind, column)) - {"NoneType", "NaTType"})
     if any(kind.endswith("zone") for kind in kinds):
-        cure = "give all of its times a zone, or none"
+        cure = "Make the values either all time zone-aware or all naive."
     elif {kind.partition(" ")[0] for kind in kinds} <= _DAYS:
-        cure = f"convert it to one type: pd.to_datetime(df[{name!r}])"
+        cure = f"Convert the column to a single type with pd.to_datetime(df[{name!r}])."
     elif kinds == ["int"]:
         # Whole numbers have a common type, unless they are too large for it.
-        cure = f"convert it to the type UInt64, or to text: df[{name!r}].astype(str)"
+        cure = f"Convert the column to UInt64, or to strings with df[{name!r}].astype(str)."
     elif set(kinds) <= _CONTAINERS:
-        cure = f"the values inside of them need one type, or convert it to text: df[{name!r}].astype(str)"
+        cure = (
+            "Use a single type for the nested values, or convert the column to strings with"
+            f" df[{name!r}].astype(str)."
+        )
     else:
-        cure = f"convert it to one type, for example to text: df[{name!r}].astype(str)"
+        cure = f"Convert the column to a single type, for example to strings with df[{name!r}].astype(str)."
     held = ", ".join(kinds[:_KINDS_SHOWN])
-    return _unwritable(name, f"column {name!r} cannot be written: it holds values of types {held}; {cure}")
+    return _unwritable(
+        name,
+        f"Cannot write column {name!r}, because no Arrow type can represent all of its values (found:"
+        f" {held}). {cure}",
+    )
 
 
 def _kind(value: object) -> str:
     """The type of a value, with the parts that Arrow could lose."""
-    zone = " with a zone" if getattr(value, "tzinfo", None) is not None else ""
+    zone = " with a time zone" if getattr(value, "tzinfo", None) is not None else ""
     return type(value).__name__ + (zone or (" with nanoseconds" if getattr(value, "nanosecond", 0) else ""))
 
 

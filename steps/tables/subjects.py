@@ -24,21 +24,24 @@ def subjects_in(
     Raises:
         UnwritableError: the column is missing, has no value, has too many, or has a value that names nobody.
     """
-    prefix = f"comity/subject names the column {column!r}"
+    prefix = f"The subject column {column!r} (comity/subject)"
     if column not in names:
-        raise unwritable(NOT_INDEXED, f"{prefix}, but the table lacks it, or the permit withholds it")
+        raise unwritable(NOT_INDEXED, f"{prefix} is missing from the table or is withheld by the permit.")
     texts, rows = set[str](), 0
     for table in rows_of([column]):
         rows += table.num_rows
         for value in table.column(column).to_pylist():
             if (text := subject_text(value)) is None:
                 raise unwritable(
-                    NOT_INDEXED, f"{prefix}, which has a value that is not a string, an integer or a UUID"
+                    NOT_INDEXED, f"{prefix} contains a value that is not a string, integer, or UUID."
                 )
             texts.add(text)
         texts.discard("")
         if len(texts) > SUBJECTS_MAX:
-            raise unwritable(NOT_INDEXED, f"{prefix}, which has over {SUBJECTS_MAX} subjects: use partitions")
+            raise unwritable(
+                NOT_INDEXED,
+                f"{prefix} contains more than {SUBJECTS_MAX} distinct subjects. Partition the asset.",
+            )
     if rows and not texts:
-        raise unwritable(NOT_INDEXED, f"{prefix}, which is empty in every row, or the permit withholds it")
+        raise unwritable(NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit.")
     return Subjects(column, texts)

@@ -15,6 +15,7 @@ from typing import Any, Final
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.port import (
     BATCH_ROWS,
+    IS_VIEW,
     PSEUDONYM_FORM,
     Computed,
     Engine,
@@ -70,7 +71,7 @@ class DuckDB(Engine):
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
             return super().error_text(error, hides=False)
         broken = [f"{kind} ({columns})" for kind, columns in self._constraints if kind in str(error).upper()]
-        return f"the new rows break the constraint {' or '.join(broken) or 'of a key'}"
+        return f"the new rows violate the constraint {' or '.join(broken) or 'on a key'}"
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         try:
@@ -86,7 +87,7 @@ class DuckDB(Engine):
     def transaction(self, *, writes: bool) -> Generator[None]:
         # A second `begin` would abort the project's transaction.
         if self.run("select txid_current()") == self.run("select txid_current()"):
-            raise EngineFailedError("the connection has an open transaction: commit it first")
+            raise EngineFailedError("The connection has an open transaction. Commit it first.")
         self._is_writing = writes
         try:
             with self._locks, super().transaction(writes=writes):
@@ -107,11 +108,13 @@ class DuckDB(Engine):
         if ";" in rows and len(self.connection.extract_statements(sql)) > 1:
             # DuckDB may read quotes and comments unlike sqlglot.
             raise unwritable(
-                "query_invalid", "a Query is one SELECT statement that only reads, and it has several"
+                "query_invalid",
+                "A Query must be a single read-only SELECT statement, but this one contains several"
+                " statements.",
             )
         listed = self.run(sql)
         if len({self.folded(name) for name, *_ in listed}) < len(listed):
-            problem = "each column needs a name of its own: name the columns of the query"
+            problem = "Every column in the query must have a unique name. Add column aliases."
             raise unwritable("columns_not_named", problem)
         return {name: kind for name, kind, *_ in listed}
 
@@ -255,8 +258,11 @@ class DuckDB(Engine):
                 meant[database, schema, table] = [database, schema] == current
         first = [whole for whole in meant if meant[whole]] or list(meant)
         if len(first) > 1 or any(whole[0] == "temp" for whole in meant):
-            problem = f"{self.named(name)} may mean a temporary table, or one of several tables"
-            raise EngineFailedError(f"{problem}: name the database and the schema of a table that lasts")
+            problem = (
+                f"{self.named(name)} is ambiguous, because it could refer to a temporary table or to more"
+                " than one table."
+            )
+            raise EngineFailedError(f"{problem} Specify the database and schema of a permanent table.")
         return first[0] if first else None
 
     def beside(self, name: Name) -> list[str]:
@@ -264,14 +270,14 @@ class DuckDB(Engine):
 
     def obstacle(self, name: Name) -> str:
         if not self.run(f"select 1 from duckdb_tables() where {self._filter_on(name)}"):
-            return "it is a view"
+            return IS_VIEW
         ((is_read_only, kind),) = self.run(
             f"select readonly, type from duckdb_databases() where {self._filter_on(name[:1])}"
         )
         if is_read_only:
             return "its database is read-only"
         if kind in ("postgres", "mysql", "sqlite"):
-            return f"DuckDB does not show the triggers of {kind}"
+            return f"DuckDB cannot list the triggers of a {kind} database"
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
             writing = f"{self._filter_on(name)} and event_manipulation <> 'UPDATE'"
@@ -281,7 +287,7 @@ class DuckDB(Engine):
             f"select table_name from duckdb_constraints() where {self._filter_on(name[:2])}"
             f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.literal(name[2])})"
         )
-        return f"a foreign key of {pointing[0][0]} points at it" if pointing else ""
+        return f"a foreign key in {pointing[0][0]} references it" if pointing else ""
 
     def required(self, name: Name) -> set[str]:
         sql = f"select column_name from duckdb_columns() where not is_nullable and {self._filter_on(name)}"

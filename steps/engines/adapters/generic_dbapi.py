@@ -171,22 +171,26 @@ class Other(Engine):
 
     def lacking(self, name: Name) -> str:
         del name
-        needs = f"temporary tables and transactions, and {self.dialect}"
+        needs = f"support for temporary tables and transactions, but {self.dialect}"
         try:
             trial = self.temporary("select 1 as n")
             self._begin()
             self.run(f"delete from {trial}")
             self._end("rollback")
-            return "" if self.count(trial) else f"{needs} does not roll back here: return a data frame"
+            return (
+                ""
+                if self.count(trial)
+                else f"{needs} did not roll back a test transaction. Return a DataFrame instead"
+            )
         except Exception as exc:  # each driver has errors of its own
             if self.is_transient(exc):
                 raise
-            return f"{needs} refuses them ({self.error_text(exc, hides=False)}): return a data frame"
+            return f"{needs} rejected them ({self.error_text(exc, hides=False)}). Return a DataFrame instead"
 
     def obstacle(self, name: Name) -> str:
         sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
         rows = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
-        return "it is no plain table, or it has a trigger, or a foreign key points at it" if rows else ""
+        return "it is not a regular table, has a trigger, or is referenced by a foreign key" if rows else ""
 
     def create(self, name: Name, query: str) -> None:
         self.run(f"create table {self.named(name)} as {query}")

@@ -17,6 +17,8 @@ from typing import Any, Final
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.port import (
     BATCH_ROWS,
+    HAS_ROW_SECURITY,
+    IS_VIEW,
     LOWER,
     Computed,
     Engine,
@@ -112,18 +114,18 @@ select case when {schema} is null and space is null then 'a schema in its search
 union all select 'TEMPORARY on the database ' || base from own where not has_database_privilege(base, 'TEMPORARY')
 union all select each || ' on the table' from own, unnest(array['SELECT', 'INSERT', 'DELETE']) each
   where not has_table_privilege(target, each)
-union all select 'a session that may write' where current_setting('transaction_read_only')::boolean
+union all select 'a read-write session' where current_setting('transaction_read_only')::boolean
 """
 _OBSTACLES: Final = """
 with own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass))
-select 'it is a view or a foreign table' from pg_class join own using (oid) where relkind not in ('r', 'p')
-union all select 'it has row-level security' from own where row_security_active(oid)
+select '{is_view} or a foreign table' from pg_class join own using (oid) where relkind not in ('r', 'p')
+union all select '{has_row_security}' from own where row_security_active(oid)
 union all select format('it has the trigger %I', tgname) from pg_trigger join own on own.oid = tgrelid
   join pg_proc p on p.oid = tgfoid
   where not (tgisinternal and pronamespace = 'pg_catalog'::regnamespace) and tgenabled <> 'D' and tgtype & 12 <> 0
 union all select format('it has the rule %I', rulename) from pg_rewrite join own on own.oid = ev_class
   where ev_type in ('3', '4')
-union all select format('a foreign key of %s points at it', conrelid::regclass)
+union all select format('a foreign key in %s references it', conrelid::regclass)
   from pg_constraint join own on own.oid = confrelid
 union all select format('its column %I is generated', attname) from pg_attribute join own on own.oid = attrelid
   where attgenerated <> ''
@@ -159,9 +161,9 @@ select format('%s.%I', relnamespace::regnamespace, relname), relreplident = 'd' 
     )
   union all select format('its column %I is generated', attname) from pg_attribute
     where attrelid = c.oid and attgenerated <> '' and not attisdropped
-  union all select 'the publication lists its columns' from sent join pg_publication_rel r
+  union all select 'the publication has a column list for it' from sent join pg_publication_rel r
     on (prpubid, prrelid) = (publication, sender) where relid = c.oid and to_jsonb(r) ->> 'prattrs' is not null
-  union all select format('its partition %s has another replica identity', relid) from pg_partition_tree(c.oid)
+  union all select format('its partition %s has a different replica identity', relid) from pg_partition_tree(c.oid)
     join pg_class leaf on leaf.oid = relid
     where isleaf and leaf.relreplident <> 'f' and relid not in (select oid from keyless)
   limit 1
@@ -255,7 +257,7 @@ class PostgreSQL(Engine):
     def transaction(self, *, writes: bool) -> Generator[None]:
         connection = self.connection
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
-            raise EngineFailedError("the connection has changes that are not committed: commit them first")
+            raise EngineFailedError("The connection has uncommitted changes. Commit them first.")
         connection.commit()
         before, connection.autocommit, self._seen = connection.autocommit, False, {}
         try:
@@ -288,7 +290,9 @@ class PostgreSQL(Engine):
         report: Any = getattr(error, "diag", None)
         if not (state := getattr(report, "sqlstate", None)):
             return (
-                "the connection is lost" if self.connection.closed else super().error_text(error, hides=hides)
+                "the connection was lost"
+                if self.connection.closed
+                else super().error_text(error, hides=hides)
             )
         # A function can raise any state with any text. Its errors have a context.
         is_own = not report.context or report.source_function in (
@@ -314,7 +318,7 @@ class PostgreSQL(Engine):
         numbers = [(column[0], column[1]) for column in self._execute(query)[0] or ()]
         if len(dict(numbers)) < len(numbers) or not numbers:
             raise unwritable(
-                "columns_not_named", "each column needs a name of its own: name the columns of the query"
+                "columns_not_named", "Every column in the query must have a unique name. Add column aliases."
             )
         if new := ", ".join(str(number) for _, number in numbers if number not in self._types):
             for number, name, kind in self.run(_TYPES.format(numbers=new)):
@@ -377,7 +381,7 @@ class PostgreSQL(Engine):
                 continue
             cells = {row[0]: row[1] for row in batch}
             if any(text and cell is None for text, cell in cells.items()):
-                raise _beyond_arrow(column, "dates outside of the years 1 to 9999")
+                raise _beyond_arrow(column, "dates outside the years 1 to 9999")
             # Arrow's decimals are finite.
             if infinite := [
                 text for text in ("=-Infinity", "=Infinity") if kind == "numeric" and text in cells
@@ -386,7 +390,7 @@ class PostgreSQL(Engine):
             try:
                 values = self._array(list(cells.values()), kind)
             except pa.ArrowInvalid:
-                raise _beyond_arrow(column, f"numbers that need more than {_DIGITS_MAX} digits") from None
+                raise _beyond_arrow(column, f"numbers with more than {_DIGITS_MAX} digits") from None
             yield pa.array(list(cells), pa.string()), values
 
     def _array(self, values: list[Any], kind: str) -> Any:
@@ -484,7 +488,11 @@ class PostgreSQL(Engine):
         )
 
     def obstacle(self, name: Name) -> str:
-        obstacles = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
+        obstacles = self.run(
+            _OBSTACLES.format(
+                is_view=IS_VIEW, has_row_security=HAS_ROW_SECURITY, table=self.literal(self.named(name))
+            )
+        )
         return str(obstacles[0][0]) if obstacles else _missing_key(self._keyless(self.named(name)))
 
     def _keyless(self, table: str) -> list[tuple[Any, ...]]:
@@ -496,7 +504,7 @@ class PostgreSQL(Engine):
 
     def lacking(self, name: Name) -> str:
         if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
-            return f"a table and a schema with names of at most {_NAME_BYTES_MAX} bytes"
+            return f"table and schema names of at most {_NAME_BYTES_MAX} bytes"
         schema = self.literal(name[-2]) if len(name) > 1 else "null"
         rights = self.first_column(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
         return ", and ".join(rights)
@@ -568,8 +576,13 @@ class PostgreSQL(Engine):
         for partition, may_alter, _ in keyless:
             statement = f"ALTER TABLE {partition} REPLICA IDENTITY FULL"
             if not may_alter:
-                problem = f"{partition} is in a publication without a replica identity, so its rows cannot be deleted"
-                raise unwritable("table_not_replaceable", f"{problem}. Let its owner run {statement}")
+                problem = (
+                    f"Cannot delete rows from {partition}, because it belongs to a publication and has no"
+                    " replica identity."
+                )
+                raise unwritable(
+                    "table_not_replaceable", f"{problem} Ask the table's owner to run: {statement}"
+                )
             self.run(statement)
 
     def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
@@ -585,10 +598,11 @@ class PostgreSQL(Engine):
             is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote(column)}"
             if self.run(f"select 1 from {staged} where {is_changed} limit 1"):
                 problem = (
-                    f"the column {column!r} is of type {kind} in {table}, which would round or cut new values"
+                    f"Column {column!r} in {table} has type {kind}, which would round or truncate the new"
+                    " values."
                 )
                 raise unwritable(
-                    "columns_changed", f"{problem}. Change that type, or cast the column in the query"
+                    "columns_changed", f"{problem} Change the column's type, or cast it in the query."
                 )
         self.allow_deletes(table)
         self._execute(
@@ -602,14 +616,18 @@ def _missing_key(keyless: Sequence[tuple[Any, ...]]) -> str:
     for table, _, why in keyless:
         if why:
             return (
-                f"{table} is in a publication and has no key. REPLICA IDENTITY FULL is no remedy, because {why}."
-                " Create or alter the table so that it has a primary key, and publish the key's columns"
+                f"{table} belongs to a publication but has no key, and REPLICA IDENTITY FULL would not work,"
+                f" because {why}. Add a primary key to the table, and include the key's columns in the"
+                " publication."
             )
     return ""
 
 
 def _beyond_arrow(column: str, what: str) -> UnwritableError:
-    problem = f"the column {column!r} has {what}, so Comity cannot apply an obligation to it. Change them in the query"
+    problem = (
+        f"Cannot apply the permit's obligations to column {column!r}, because it contains {what}. Replace"
+        " those values in the query."
+    )
     return unwritable("obligation_column_invalid", problem, column=column)
 
 

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.port import (
+    IS_VIEW,
     PSEUDONYM_FORM,
     Computed,
     EngineFailedError,
@@ -112,7 +113,8 @@ class Snowflake(Other):
         self.run(f"copy into {results} from @%{results} file_format = (type = json) purge = true")
         if self.count(results) != self.count(keys):
             raise EngineUnavailableError(
-                f"Snowflake has not loaded all new values of {column!r}: materialize the asset again"
+                f"Snowflake did not load all of the new values for column {column!r}. Materialize the asset"
+                " again."
             )
         join = f"join {keys} on {keys}.k = {self._cell(column, kind)}"
         join += f" join {results} on {results}.v:n::bigint = {keys}.n"
@@ -153,7 +155,8 @@ class Snowflake(Other):
         whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
         if not all(whole):
             raise EngineFailedError(
-                f"the connection has no database or schema for {self.named(name)}: give it both"
+                f"Cannot resolve {self.named(name)}, because the connection has no default database or"
+                " schema. Set both on the connection."
             )
         return whole
 
@@ -181,7 +184,7 @@ class Snowflake(Other):
         return (
             ""
             if self._from_information_schema("1", "tables", name, plain)
-            else "it is a view, or no standard table"
+            else f"{IS_VIEW} or another kind of non-standard table"
         )
 
     def required(self, name: Name) -> set[str]:

@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Final
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.port import (
     BATCH_ROWS,
+    IS_VIEW,
     PSEUDONYM_FORM,
     Computed,
     Engine,
@@ -104,7 +105,10 @@ class Spark(Engine):
 
     def quote(self, name: str) -> str:
         if "${" in name:
-            raise unwritable("columns_not_named", f"Spark takes a part of {name!r} for a variable: rename it")
+            raise unwritable(
+                "columns_not_named",
+                f"Spark would interpret part of the name {name!r} as a variable. Use a different name.",
+            )
         return "`" + name.replace("`", "``") + "`"
 
     def named(self, name: Name) -> str:
@@ -174,7 +178,9 @@ class Spark(Engine):
     def columns(self, rows: str) -> dict[str, str]:
         types: list[tuple[str, str]] = self.frame(rows).dtypes
         if not types or len({self.folded(name) for name, _ in types}) < len(types):
-            raise unwritable("columns_not_named", "each column needs a name of its own: rename the columns")
+            raise unwritable(
+                "columns_not_named", "Every column must have a unique name. Rename the duplicate columns."
+            )
         return dict(types)
 
     def kind(self, name: str) -> Kind:
@@ -302,18 +308,21 @@ class Spark(Engine):
         )
 
     def obstacle(self, name: Name) -> str:
-        about, cure = self._about(self.named(name)), "Use Delta or Iceberg, or let Comity create the table"
+        about, cure = (
+            self._about(self.named(name)),
+            "Use a Delta or Iceberg table, or let Comity create the table",
+        )
         if about.get("Type", "VIEW") == "VIEW" and "Provider" not in about:
-            return "it is a view"
+            return IS_VIEW
         if (provider := about.get("Provider", "").lower()) in _LAKES:
             return ""
         for why, is_so in (
             (f"its provider is {provider}", provider not in _FILES),
-            ("it is external", about.get("Type") != "MANAGED"),
-            ("it is partitioned in Spark", "# Partition Information" in about),
+            ("it is an external table", about.get("Type") != "MANAGED"),
+            ("it is a partitioned Spark table", "# Partition Information" in about),
         ):
             if is_so:
-                return f"{why}, so Spark cannot replace its files in one step. {cure}"
+                return f"{why}, so Spark cannot replace its files atomically. {cure}"
         return ""
 
     def required(self, name: Name) -> set[str]:
@@ -349,8 +358,9 @@ class Spark(Engine):
                 if "rename is not supported" not in str(exc):
                     raise
                 raise EngineFailedError(
-                    "the catalogue renames no tables, so Comity cannot create one in one step."
-                    f" Run this first: create table {table} ({listed}) using {provider}"
+                    "The catalog does not support renaming tables, so Comity cannot create the table"
+                    f" atomically. Create it first by running: create table {table} ({listed}) using"
+                    f" {provider}"
                 ) from None
             _ignoring_errors(
                 self.run,
@@ -425,7 +435,7 @@ class Spark(Engine):
             signs.join()
             if self._properties(staging).get("comity.writer") != writer:
                 raise EngineUnavailableError(
-                    "another run has taken over the table: materialize the asset again"
+                    "Another run took over the write to this table. Materialize the asset again."
                 )
 
         (signs := threading.Thread(target=give_signs, daemon=True)).start()
@@ -489,8 +499,9 @@ def _executor_errors() -> Generator[None]:
             raise unwritable(code, message, **parameters) from None
         if match := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
             raise EngineFailedError(
-                f"the Python of Spark's executors lacks the package {match[1]}. Install the same version of Comity"
-                " there, with pandas and pyarrow, or set PYSPARK_PYTHON to a Python that has them"
+                f"The {match[1]} package is not installed on the Spark executors. Install pandas, pyarrow,"
+                " and the same version of Comity on them, or set PYSPARK_PYTHON to an interpreter that has"
+                " these packages."
             ) from None
         raise
 

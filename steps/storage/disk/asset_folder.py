@@ -166,7 +166,7 @@ class AssetFolder:
         ignores_case = os.path.lexists(folder / NEXT_FOLDER.upper())
         if not ignores_case:
             return plain
-        with disk_errors(f"{folder} cannot be read"):
+        with disk_errors(f"Cannot read {folder}"):
             is_usable = (
                 has_exact_name(plain, folder) if os.path.lexists(plain) else partition == partition.lower()
             )
@@ -176,7 +176,7 @@ class AssetFolder:
         """Create the staging folder before a write, because `path` uses it to detect a case-insensitive disk."""
         if has_letters(partition):
             folder = self.root.joinpath(*map(checked_part, asset))
-            with disk_errors(f"{folder} cannot be written"):
+            with disk_errors(f"Cannot write to {folder}"):
                 self._make_folder(folder / NEXT_FOLDER)
 
     def _build_path(self, asset: Sequence[str], partition: str, ending: str, *, escape_case: bool) -> Path:
@@ -186,9 +186,7 @@ class AssetFolder:
             parts += partition_parts(partition, longest, escape_case=escape_case)
         for part, most in ((parts[-1], longest), *((folder, NAME_BYTES_MAX) for folder in parts[:-1])):
             if len(part.encode()) > most:
-                raise ConfigError(
-                    f"{part[:80]!r}... is too long for the name of a file: at most {most} bytes"
-                )
+                raise ConfigError(f"{part[:80]!r}... is too long for a file name. The limit is {most} bytes.")
         return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{ending}")
 
     def write(self, path: Path, data: bytes | WriteContent, *, through: Path | None = None) -> None:
@@ -198,7 +196,7 @@ class AssetFolder:
             through: the path that is written first; by default it has a random name.
         """
         beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
-        with disk_errors(f"{path} cannot be written"):
+        with disk_errors(f"Cannot write {path}"):
             self._make_folder(path.parent)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             handle = os.open(beside, flags, self._modes.file)
@@ -240,7 +238,7 @@ class AssetFolder:
 
     def _link(self, source: Path, target: Path) -> None:
         """Link a file to a second path. It is copied if the file system has no links, or no more of them."""
-        with disk_errors(f"{target} cannot be written"):
+        with disk_errors(f"Cannot write {target}"):
             self._make_folder(target.parent)
             target.unlink(missing_ok=True)
             try:
@@ -253,7 +251,7 @@ class AssetFolder:
     def stage(self, path: Path, data: bytes | WriteContent, salt: bytes = b"") -> tuple[Path, WriterLock]:
         """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs."""
         beside = _new_staged_path(path)
-        with disk_errors(f"{path} cannot be written"):
+        with disk_errors(f"Cannot write {path}"):
             self._make_folder(beside.parent)
             lock = WriterLock(lock_of(beside))
         try:
@@ -466,9 +464,9 @@ def require_no_alias(path: Path, asset: str, partition: str) -> None:
     other = words_of(AssetName.of_id(stored.asset).written_path, stored.partition)
     if are_aliases(other, own := words_of(asset, partition)):
         raise FileError(
-            f"{own} would overwrite {other} at {path}, because this disk ignores case or Unicode normalization."
-            " Rename one of them, or use a case-sensitive disk. If the old data is obsolete, delete that file"
-            f" and {sidecar_of(path).name}"
+            f"Writing {own} would overwrite {other} at {path}, because this file system ignores case or"
+            " Unicode normalization. Rename one of them, or use a case-sensitive file system. If the old"
+            f" data is obsolete, delete that file and {sidecar_of(path).name}."
         )
 
 
@@ -476,7 +474,7 @@ def files_below(root: Path, left_out: Collection[str] = ()) -> Iterator[Path]:
     """The files below a folder, but not in folders with some names. Raises: FileError: a folder cannot be listed."""
 
     def refuse(exc: OSError) -> None:
-        raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
+        raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
 
     for folder, folders, names in os.walk(root, onerror=refuse):
         folders[:] = sorted(name for name in folders if name not in left_out)
@@ -524,7 +522,7 @@ def writer_has_ended(beside: Path, now: float, dated: Path | None = None) -> boo
 
 def _staged(path: Path, ending: str) -> list[Path]:
     dated: list[tuple[int, Path]] = []
-    with disk_errors(f"{path.parent} cannot be read"):
+    with disk_errors(f"Cannot read {path.parent}"):
         for file in named_after(path, NEXT_FOLDER, ending):
             with contextlib.suppress(FileNotFoundError):
                 dated.append((file.lstat().st_mtime_ns, file))
@@ -534,7 +532,7 @@ def _staged(path: Path, ending: str) -> list[Path]:
 @contextlib.contextmanager
 def _alone_at(path: Path) -> Generator[None]:
     """Lock the folder of a file, so that no other process moves versions in it."""
-    with disk_errors(f"{path} cannot be put in place"), folder_lock(path.parent):
+    with disk_errors(f"Cannot move {path} into place"), folder_lock(path.parent):
         yield
 
 
@@ -620,7 +618,7 @@ def holds(path: Path, data: bytes) -> bool:
     except FileNotFoundError:
         return False
     except OSError as exc:
-        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
+        raise FileError(f"Cannot read {path}: {exc.strerror}") from exc
 
 
 def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
@@ -636,17 +634,21 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as exc:
-        why = "it is a link, and none is followed" if exc.errno == errno.ELOOP else exc.strerror
-        raise FileError(f"{path} cannot be read: {why}") from exc
-    with disk_errors(f"{path} cannot be read"), os.fdopen(handle, "rb") as file:
+        why = (
+            "it is a symbolic link, and Comity does not follow links"
+            if exc.errno == errno.ELOOP
+            else exc.strerror
+        )
+        raise FileError(f"Cannot read {path}: {why}") from exc
+    with disk_errors(f"Cannot read {path}"), os.fdopen(handle, "rb") as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
-            raise FileError(f"{path} is not a regular file")
+            raise FileError(f"{path} is not a regular file.")
         if status.st_size > bytes_max:
-            raise FileError(f"{path} is larger than {bytes_max} bytes")
+            raise FileError(f"{path} exceeds the limit of {bytes_max} bytes.")
         data = file.read(status.st_size + 1)
     if len(data) > status.st_size:
-        raise FileError(f"{path} grows while it is read")
+        raise FileError(f"{path} grew while it was being read.")
     return ReadFile(path, data, hashlib.sha256(data).hexdigest())
 
 

@@ -27,9 +27,12 @@ _GOES_ON: Final = "="
 def checked_part(part: str) -> str:
     """Check a part of an asset key as the name of a file or folder: it stays inside the root and is not hidden."""
     if not part or part.startswith(".") or any(char in part for char in "/\\") or not part.isprintable():
-        raise ConfigError(f"{part!r} in an asset key cannot be the name of a file")
+        raise ConfigError(f"The asset key segment {part!r} cannot be used as a file name.")
     if part.startswith(PARTITION_PREFIX):
-        raise ConfigError(f"{part!r} in an asset key begins like the file of a partition: {PARTITION_PREFIX}")
+        raise ConfigError(
+            f"The asset key segment {part!r} starts with {PARTITION_PREFIX!r}, which is reserved for"
+            " partition files."
+        )
     return part
 
 

@@ -54,7 +54,8 @@ def replace(source: Path, target: Path) -> None:
                 raise
             if time.monotonic() > deadline:
                 why = (
-                    f"{exc.strerror}: it is open elsewhere, or mounted alone: mount its folder, not the file"
+                    f"{exc.strerror}. The file is open in another process or is mounted individually. If it"
+                    " is mounted, mount its parent directory instead."
                 )
                 raise OSError(exc.errno, why) from exc
         else:

@@ -33,20 +33,23 @@ def local_path(setting: str, value: Path | str) -> str:
         path = _FILE.fullmatch(value)
         if path is None:
             raise ConfigError(
-                f"{setting} is not a local path: after file:// comes an absolute path, as in file:///data"
+                f"{setting} is not a valid local path. A file:// URL must contain an absolute path, such as"
+                " file:///data."
             )
         return unquote(path[1])
     if windows := _WINDOWS.match(value):
         drive = (windows[1] or "c").lower()
         raise ConfigError(
-            f"{setting} is a path of Windows, and here it would be the name of a local folder: give the path that this"
-            f" machine knows; WSL has drive {drive.upper()}: at /mnt/{drive}"
+            f"{setting} is a Windows path, which would be treated as a relative directory name on this"
+            f" machine. Use a path that is valid here. In WSL, drive {drive.upper()}: is mounted at"
+            f" /mnt/{drive}."
         )
     if elsewhere := _ELSEWHERE.match(value):
         # The rest of an address may hold a password.
         raise ConfigError(
-            f"{setting} begins with {elsewhere[1]} and is not a local path; object stores, remote and in-memory"
-            " databases are not supported: give the path of a local or mounted folder"
+            f"{setting} starts with {elsewhere[1]} and is not a local path. Object stores, remote databases,"
+            " and in-memory databases are not supported here. Specify a path on a local or mounted file"
+            " system."
         )
     if value.partition("/")[0] == "~":
         return os.path.expanduser(value)  # noqa: PTH111  # pathlib raises if the user has no home
@@ -76,14 +79,18 @@ def require_room(path: Path) -> None:
 
     for place in (path, sidecar_of(path)):
         if os.path.isdir(place) and not os.path.islink(place):  # noqa: PTH112, PTH114  # raise nothing
-            raise ConfigError(f"{place} is a folder, and a file belongs there: move it away")
+            raise ConfigError(
+                f"Cannot write the file {place}, because a directory with that name exists. Move or rename"
+                " the directory."
+            )
         if is_special(place):
             raise ConfigError(
-                f"{place} is a device or a pipe, and would be replaced by a file: name another place"
+                f"{place} is a device or pipe, and writing to it would replace it with a regular file."
+                " Specify a different path."
             )
     folder = next(parent for parent in path.absolute().parents if os.path.isdir(parent))  # noqa: PTH112  # raises nothing
     if not os.access(folder, os.W_OK | os.X_OK):
         raise ConfigError(
-            f"{path} cannot be written: a new version is put beside the file before it replaces it, and this user may"
-            f" not write in {folder}"
+            f"Cannot write {path}, because the current user has no write access to {folder}. Comity stages"
+            " each new version next to the file before replacing it."
         )

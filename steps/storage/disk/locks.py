@@ -67,7 +67,8 @@ def _lock(handle: int, wait_max_s: float) -> None:
         except BlockingIOError:
             if time.monotonic() + pause > deadline:
                 raise TimeoutError(
-                    errno.ETIMEDOUT, f"another process is busy in its folder for more than {wait_max_s:g} s"
+                    errno.ETIMEDOUT,
+                    f"another process has held the directory lock for more than {wait_max_s:g} s",
                 ) from None
         except OSError as exc:
             if exc.errno in _NO_LOCKS:

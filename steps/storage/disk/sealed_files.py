@@ -103,7 +103,7 @@ def decrypted(path: Path, parts: Iterable[bytes], key: bytes, context: bytes, si
     except (InvalidTag, ValueError):
         raise _damaged_error(path) from None
     except OSError as exc:
-        raise FileError(f"{path} cannot be read: {exc.strerror or exc}") from exc
+        raise FileError(f"Cannot read {path}: {exc.strerror or exc}") from exc
     if len(salt) not in (0, CONTENT_SALT_BYTES):
         raise _damaged_error(path)
     return under_salt(ReadFile(path, plain.getvalue(), hashing.digest), bytes(salt))
@@ -115,7 +115,8 @@ VersionFile: TypeAlias = ReadFile | LargeFile | SealedFile
 
 def _damaged_error(path: Path) -> FileError:
     return FileError(
-        f"{path} is sealed, and was cut or changed. Restore the file, or materialize the asset again"
+        f"The sealed file {path} has been truncated or modified. Restore the file, or materialize the asset"
+        " again."
     )
 
 
@@ -123,7 +124,8 @@ def require_sealable(path: Path, size: int) -> None:
     """Raises: FileError: a plaintext of this size could not be opened."""
     if size > FILE_BYTES_MAX:
         raise FileError(
-            f"{path} has more than {FILE_BYTES_MAX:,} bytes, and a sealed file is opened in memory: partition the asset"
+            f"{path} is too large to seal. Sealed files are decrypted in memory and are limited to"
+            f" {FILE_BYTES_MAX:,} bytes. Partition the asset."
         )
 
 

@@ -70,8 +70,8 @@ def require_duckdb() -> Any:
     """Import `duckdb`, or raise a `ConfigError` that says what to install."""
     if importlib.util.find_spec("duckdb") is None:
         raise ConfigError(
-            "tables in DuckDB need duckdb. Install it from where Comity was installed:"
-            " pip install '/path/to/comity[tables,duckdb]'"
+            "Storing tables in DuckDB requires the duckdb package. Install the extras from the same source"
+            " as Comity: pip install '/path/to/comity[tables,duckdb]'"
         )
     return importlib.import_module("duckdb")
 
@@ -151,17 +151,18 @@ def _connect_when_free(
             text = str(exc)
             if isinstance(exc, duckdb.ConnectionException) or _OPEN_HERE in text:
                 raise DatabaseBusyError(
-                    f"{path} is open in this process by a connection that is not the IO manager's: close it before"
-                    " the step returns"
+                    f"{path} is already open through another connection in this process, so the IO manager"
+                    " cannot open it. Close that connection before the step returns."
                 ) from None
             if not _TAKEN.search(text):
                 raise
             if time.monotonic() + pause > deadline:
                 holder = _HOLDER.search(text)
-                whose = f" (process {holder[1]})" if holder else ""
+                whose = f" (PID {holder[1]})" if holder else ""
                 raise DatabaseBusyError(
-                    f"{path} is open in another process{whose} for more than {busy_max_s:g} s, and DuckDB lets one"
-                    " process write at a time: close it there, or give the IO manager a larger busy_max_s"
+                    f"{path} has been locked by another process{whose} for more than {busy_max_s:g} s, and"
+                    " DuckDB allows only one process to write at a time. Close the database in that"
+                    " process, or increase the IO manager's `busy_max_s`."
                 ) from None
         time.sleep(pause)
         pause = min(2 * pause, _PAUSE_MAX_S)
@@ -170,10 +171,10 @@ def _connect_when_free(
 def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connection:
     is_new = writes and not path.exists()
     if is_new:
-        with disk_errors(f"{path} cannot be made"):
+        with disk_errors(f"Cannot create {path}"):
             path.parent.mkdir(modes.folder, parents=True, exist_ok=True)
     log = _log_of(path)
-    with disk_errors(f"{path} cannot be made private"):
+    with disk_errors(f"Cannot set the permissions of {path}"):
         if log.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
             copy_rights(log, path)
@@ -207,8 +208,8 @@ def _turn(path: Path, busy_max_s: float) -> Generator[None]:
         turn = _turns.setdefault(path, threading.Lock())
     if not turn.acquire(timeout=busy_max_s):
         raise DatabaseBusyError(
-            f"{path} is read or written by another thread for more than {busy_max_s:g} s: give the IO manager a"
-            " larger busy_max_s"
+            f"{path} has been in use by another thread for more than {busy_max_s:g} s. Increase the IO"
+            " manager's `busy_max_s`."
         )
     try:
         yield
@@ -221,7 +222,7 @@ def _message_without_values(exc: Exception) -> str:
     kind = type(exc).__name__
     if _DISK_FULL in str(exc):
         # DuckDB reports a full disk with several kinds of errors.
-        return f"DuckDB refuses: {_DISK_FULL}"
+        return f"DuckDB error: {_DISK_FULL}"
     if kind not in _SHOWN:
-        return f"DuckDB refuses ({kind})"
-    return f"DuckDB refuses: {str(exc).partition(chr(10))[0]}"
+        return f"DuckDB error ({kind})"
+    return f"DuckDB error: {str(exc).partition(chr(10))[0]}"

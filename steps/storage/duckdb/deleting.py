@@ -86,8 +86,8 @@ def _add_tables(
     for version in (version for of_partition in old.values() for version in of_partition):
         if version.slot in unfinished:
             version.doubt = (
-                f"{database} has a staged table of {version.slot.words()}: wait for its step, or else read the asset"
-                " in a step, which finishes the write"
+                f"{database} contains a staged table for {version.slot.words()}. Wait for its step to"
+                " finish, or read the asset in a step to complete the interrupted write."
             )
 
 
@@ -100,7 +100,7 @@ def delete_tables(client: NodeClient, old: Sequence[OldTables]) -> int:
     """
     for database in sorted({database for version in old for database in version.tables}):
         here = [version for version in old if database in version.tables]
-        with disk_errors(f"{database} cannot be written anew"):
+        with disk_errors(f"Cannot rewrite {database}"):
             _write_without(database, here)
     for version in old:
         client.deleted(DeletionForm(version.version.actuation, "store", len(version.places())))
@@ -112,7 +112,10 @@ def _write_without(database: Path, old: Sequence[OldTables]) -> None:
     file, draft = database.resolve(), Path(f"{database}.tmp", "anew")
     before = file.stat()
     if before.st_nlink > 1:
-        raise FileError(f"{database} has a hard link, which would keep the rows: remove the link first")
+        raise FileError(
+            f"{database} has another hard link, through which the deleted rows would remain readable. Remove"
+            " that link first."
+        )
     # To close any descriptor of a file ends this process's lock on it, so both are closed after the connection.
     with ExitStack() as descriptors, opened(database, writes=True) as connection:
         with transaction(connection):

@@ -152,7 +152,7 @@ def read(
         # Somebody else has changed the text. The values are verified, and have the types of the database.
         return read(connection, name, folder, "")
     except OSError as exc:
-        raise FileError(f"{name} cannot be copied for its reader: {exc.strerror}") from exc
+        raise FileError(f"Cannot create a temporary copy of {name} for reading: {exc.strerror}") from exc
 
 
 def _use_little_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:

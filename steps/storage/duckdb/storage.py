@@ -196,7 +196,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         for slot in slots:
             if not slot.partition.isprintable():
                 raise ConfigError(
-                    f"the partition {slot.partition[:80]!r} has characters that cannot be shown in a view"
+                    f"The partition key {slot.partition[:80]!r} contains non-printable characters, which"
+                    " cannot be used in a view."
                 )
             self._require_catalog(slot)
         if self.path.exists():
@@ -227,8 +228,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         folded = {name.casefold() for name in names}
         if not names or len(folded) != len(names) or not all(names) or PARTITION_COLUMN in folded:
             message = (
-                "the columns of a database table need names that differ by more than upper and lower case, and are not"
-                f" {PARTITION_COLUMN}"
+                "A database table needs at least one column. Column names must be non-empty, unique"
+                f" regardless of case, and different from {PARTITION_COLUMN}."
             )
             raise unwritable("columns_not_named", message)
         return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
@@ -239,7 +240,9 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
         path = Path(written.path)
         if not path.exists():
-            raise FileError(f"{path} is not there: a function that returns it has written it")
+            raise FileError(
+                f"{path} does not exist. A function that returns this path must write the file first."
+            )
         source = f"{quoted(written.schema)}.{quoted(written.table)}"
         with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
             relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
@@ -298,7 +301,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
-            raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
+            raise unwritable("staged_bytes_changed", "The staged data was modified after it was written.")
         return _verified(staged, result_in(table), table, permitted, declared)
 
     def describe(self, staged: StagedTable) -> MeasuredVersion:
@@ -324,7 +327,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             is_there = self._put_in_place(change, slot, staged.name, sidecar)
             duckdb_versions.take_away(change.connection, staged.name)
         if not is_there:
-            raise FileError(f"what was staged of {slot.words()} is not in {self.path} any more")
+            raise FileError(f"The staged data for {slot.words()} is no longer in {self.path}.")
 
     def put(self, slot: Slot, prepared: PreparedTable) -> None:
         # Without a policy, no record covers the staged versions, so old ones can be deleted.
@@ -397,7 +400,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         kept = self.current(slot)
         if kept is None:
             raise FileMissingError(
-                f"there is no version of {words} yet, in {self.path}: materialize it, or wait until its step has"
+                f"There is no version of {words} in {self.path} yet. Materialize it, or wait for its step to"
+                " finish."
             )
         return self._stored_version(kept)
 
@@ -468,8 +472,8 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
             if name.casefold() == catalog.casefold():
                 raise ConfigError(
-                    f"{slot.name} cannot be kept in {self.path.name}: DuckDB calls the database {catalog}, after its"
-                    f" file, and does not tell it from the schema {name} in it; give the file another name"
+                    f"Cannot store {slot.name} in {self.path.name}. DuckDB names the database {catalog}"
+                    f" after its file, which conflicts with the schema {name}. Rename the file."
                 )
 
     def _opened(self, *, writes: bool) -> Any:

@@ -42,7 +42,9 @@ class DuckDB(Store):
     def __post_init__(self) -> None:
         require_versions(self.versions)
         if not 0 < self.busy_max_s <= BUSY_MOST_S:
-            raise ConfigError(f"busy_max_s is {self.busy_max_s:g}, not above 0 and at most {BUSY_MOST_S:g}")
+            raise ConfigError(
+                f"busy_max_s must be greater than 0 and at most {BUSY_MOST_S:g}, got {self.busy_max_s:g}."
+            )
         # A step may change its working directory.
         object.__setattr__(self, "database", Path(local_path("database", self.database)).absolute())
 
@@ -52,8 +54,9 @@ class DuckDB(Store):
 
     def of_partner(self, name: str) -> InputAsset[Any]:
         raise ConfigError(
-            f"{name} is a partner's, and partners exchange files: have it read by GovernedFilesIOManager"
-            " (partner_assets(io_manager_key=...)), or from comity.Files with an exchange"
+            f"{name} is a partner's asset, which is exchanged as files and cannot be read from a DuckDB"
+            " store. Read it with GovernedFilesIOManager by setting partner_assets(io_manager_key=...), or"
+            " use comity.Files with an `exchange`."
         )
 
     def parsed(self, found: StoredVersion[KeptTable], *, partners: bool) -> object:

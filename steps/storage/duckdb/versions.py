@@ -114,15 +114,15 @@ def view_of(path: Sequence[str]) -> AssetView:
     for part in path:
         if not part or "/" in part or not part.isprintable() or len(part.encode()) > NAME_BYTES_MAX:
             raise ConfigError(
-                f"{part[:80]!r} in an asset key cannot be the name of a table: it is printable, without /, and of at"
-                f" most {NAME_BYTES_MAX} bytes"
+                f"The asset key segment {part[:80]!r} cannot be used as a table name. It must be printable,"
+                f" contain no slashes, and be at most {NAME_BYTES_MAX} bytes long."
             )
     schema = "/".join(path[:-1]) or DEFAULT_SCHEMA
     folded = schema.casefold()
     if folded.startswith(OWN_SCHEMA) or folded in _RESERVED:
         raise ConfigError(
-            f"the asset {'/'.join(path)} would be shown in the schema {schema!r}, which is not for assets: give it"
-            " another key"
+            f"Asset {'/'.join(path)} would be placed in the reserved schema {schema!r}. Use a different"
+            " asset key."
         )
     return AssetView(schema, path[-1])
 
@@ -157,7 +157,8 @@ def are_here(connection: Connection) -> bool:
     form = asked(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
     if form != [(FORM,)]:
         raise FileError(
-            f"the database is of form {form[0][0]}, and this program knows {FORM}: use a newer one"
+            f"The database uses format version {form[0][0]}, but this version of Comity supports only format"
+            f" version {FORM}. Upgrade Comity."
         )
     return True
 
@@ -192,7 +193,7 @@ def versions_of(connection: Connection, slot: Slot, *, sidecars: bool = True) ->
         return [Version(*row) for row in msgspec.convert(rows, list[_Row])]
     except msgspec.ValidationError as exc:
         raise FileError(
-            f"{OWN_SCHEMA}.versions has a row of {slot.words()} that Comity did not write: {exc}"
+            f"{OWN_SCHEMA}.versions contains a row for {slot.words()} that Comity did not write: {exc}"
         ) from None
 
 
@@ -236,13 +237,13 @@ def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, e
     for other in sorted(promoted.keys() - {slot.name}):
         if view_of(parts_of(other)).folded == shown.folded:
             raise ConfigError(
-                f"{slot.name} and {other} cannot be kept in one database: DuckDB does not tell their names apart;"
-                " give one of them another key, or a database of its own"
+                f"{slot.name} and {other} cannot be stored in the same database, because DuckDB treats their"
+                " names as identical. Change the key of one asset, or store it in a separate database."
             )
     if _is_taken(connection, shown, by_views=not promoted.get(slot.name, False)):
         raise ConfigError(
-            f"{shown.sql} is there already and was not made by Comity: drop or rename it, or give {slot.name} another"
-            " database"
+            f"{shown.sql} already exists and was not created by Comity. Drop or rename it, or store"
+            f" {slot.name} in a different database."
         )
 
 
@@ -305,7 +306,10 @@ def rows_of(connection: Connection, source: str) -> Any:
     ((rows,),) = asked(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
     # A cell takes one byte at least. So this shows before reading that a table is too large.
     if rows * len(relation.columns) > FILE_BYTES_MAX:
-        raise FileError(f"{source} has {rows} rows, more than {FILE_BYTES_MAX} bytes")
+        raise FileError(
+            f"{source} is too large to load into memory. Its {rows} rows exceed the limit of"
+            f" {FILE_BYTES_MAX} bytes."
+        )
     if rows > _GROUP_ROWS:
         use_all_cores(connection)
     return relation.to_arrow_table()
@@ -409,12 +413,13 @@ def _view_query(connection: Connection, slot: Slot) -> str:
     )
     names = [str(name) for _, name in counted]
     if not names:
-        return _error_query(f"the rows of {slot.name} are gone: materialize it again")
+        return _error_query(f"The data for {slot.name} no longer exists. Materialize the asset again.")
     if not slot.partition:
         return f"SELECT * FROM {table_of(names[0])}"  # noqa: S608  # a quoted name
     if len(names) > PARTITIONS_SHOWN:
         return _error_query(
-            f"{slot.name} has more than {PARTITIONS_SHOWN} partitions: comity.versions names the table of each"
+            f"{slot.name} has more than {PARTITIONS_SHOWN} partitions, which is too many for one view. To"
+            " find the table for each partition, query comity.versions."
         )
     differs = asked(
         connection,
@@ -426,7 +431,8 @@ def _view_query(connection: Connection, slot: Slot) -> str:
     )
     if differs:
         return _error_query(
-            f"partitions of {slot.name} differ in the type of {differs[0][0]}: comity.versions names the table of each"
+            f"Column {differs[0][0]} has different types in different partitions of {slot.name}. To find the"
+            " table for each partition, query comity.versions."
         )
     return " UNION ALL BY NAME ".join(
         f"SELECT {literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {table_of(str(name))}"  # noqa: S608  # quoted

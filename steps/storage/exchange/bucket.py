@@ -74,7 +74,7 @@ class BucketExchange:
 
     def require_reachable(self, name: str) -> None:
         # A writer that may not read has still got an answer.
-        with self._translated(f"{self.where(name)} cannot be written"), contextlib.suppress(PermissionError):
+        with self._translated(f"Cannot write {self.where(name)}"), contextlib.suppress(PermissionError):
             files, root = self._opened()
             _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
@@ -82,9 +82,9 @@ class BucketExchange:
         digest = digest_in(sidecar)
         if digest is None:
             raise FileError(
-                f"{self.where(name)} cannot be written: the records of the version have no content hash"
+                f"Cannot write {self.where(name)}, because the version's records contain no content hash."
             )
-        with self._translated(f"{self.where(name)} cannot be written"):
+        with self._translated(f"Cannot write {self.where(name)}"):
             files, root = self._opened()
             folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
             old: set[str] = set()
@@ -111,17 +111,20 @@ class BucketExchange:
             is_s3,
         )
 
-        with self._translated(f"{self.where(name)} is out of date, and cannot be deleted"):
+        with self._translated(f"Cannot delete the out-of-date copy {self.where(name)}"):
             files, root = self._opened()
             folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
             listed = {path for path, _ in _listed(files, folder)}
             if not listed and not _has_bucket(files, root):
-                raise FileError(f"{self.address} cannot be listed: there is no such bucket")
+                raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
             paths = {f"{folder}/{digest}" for digest in digests}
             deleted = paths & listed
             for path in deleted:
                 files.rm_file(path)
-            problem = f"no deletion is signed, because {self.address} may keep object versions of an out-of-date copy"
+            problem = (
+                f"The deletion was not recorded, because {self.address} may still retain object versions of"
+                " an out-of-date copy"
+            )
             if is_s3(files):
                 # After a failure the sidecar stays, so that a store without the own file also tries again.
                 with self._translated(problem, REMEDY):
@@ -136,8 +139,8 @@ class BucketExchange:
                     _delete_earlier_sidecars(files, pointer)
             elif self.address.partition("://")[0] not in _FILE_SERVERS:
                 raise FileError(
-                    f"{problem}. Comity has deleted the current objects, but sees object versions only in S3."
-                    " Delete earlier and soft-deleted objects with the store's own tools"
+                    f"{problem}. Comity deleted the current objects, but it can list object versions only in"
+                    " S3. Delete noncurrent and soft-deleted objects with your storage provider's tools."
                 )
             return sorted(path.rpartition("/")[2] for path in deleted)
 
@@ -148,13 +151,15 @@ class BucketExchange:
         def differs(path: str, **version: str) -> bool:
             return bytes(files.cat_file(path, start=0, end=len(unless_first), **version)) != unless_first
 
-        with self._translated(f"the earlier versions of {self.where(name)} cannot be deleted"):
+        with self._translated(f"Cannot delete the earlier versions of {self.where(name)}"):
             files, root = self._opened()
             for version_path, _ in _listed(files, f"{root}/{name}{_VERSIONS}"):
                 if not version_path.endswith(digest) and differs(version_path):
                     files.rm_file(version_path)
         if is_s3(files):
-            with self._translated(f"earlier object versions of {self.where(name)} may be left", REMEDY):
+            with self._translated(
+                f"Noncurrent object versions of {self.where(name)} may still exist", REMEDY
+            ):
                 delete_versions(
                     files,
                     f"{root}/{name}{_VERSIONS}/",
@@ -163,7 +168,7 @@ class BucketExchange:
                 _delete_earlier_sidecars(files, f"{root}/{name}{SIDECAR_ENDING}")
 
     def sidecar(self, name: str) -> bytes | None:
-        with self._translated(f"{self.where(name)} cannot be read"):
+        with self._translated(f"Cannot read {self.where(name)}"):
             files, root = self._opened()
             return _fetch_sidecar(files, f"{root}/{name}{SIDECAR_ENDING}")
 
@@ -176,9 +181,10 @@ class BucketExchange:
             digest = digest_in(beside)
             if digest is None:
                 raise FileError(
-                    f"the sidecar of {where} cannot be read: ask its writer to materialize the asset again"
+                    f"Cannot read the sidecar file for {where}. Ask the partner to materialize the asset"
+                    " again."
                 )
-            with self._translated(f"{where} cannot be read"), contextlib.suppress(FileNotFoundError):
+            with self._translated(f"Cannot read {where}"), contextlib.suppress(FileNotFoundError):
                 files, root = self._opened()
                 data = _received(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
                 sealed = sealed_in(Path(name), data)
@@ -188,21 +194,22 @@ class BucketExchange:
                     ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), salt_in(beside)
                 ), beside
         raise FileError(
-            f"the bytes of {where} are missing, or were replaced {READS_MAX} times while they were read"
+            f"The data for {where} is missing, or was replaced during each of {READS_MAX} attempts to read"
+            " it."
         )
 
     def names(self) -> Iterator[str]:
         return copies_among(self._files(), self.address)
 
     def _files(self) -> Iterator[str]:
-        with self._translated(f"{self.address} cannot be listed"):
+        with self._translated(f"Cannot list {self.address}"):
             files, root = self._opened()
             folders = [root]
             while folders:
                 folder = folders.pop()
                 listed = _listed(files, folder)
                 if folder == root and not (listed or _has_bucket(files, root)):
-                    raise FileError(f"{self.address} cannot be listed: there is no such bucket")
+                    raise FileError(f"Cannot list {self.address}, because the bucket does not exist.")
                 for name, is_folder in listed:
                     below = name.removeprefix(f"{root}/")
                     if not is_folder:
@@ -220,9 +227,9 @@ class BucketExchange:
             files, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
         except ImportError as exc:
             raise ConfigError(
-                f"{self.address} needs a package that is missing ({self._redacted(exc)}). Install the package of this"
-                " kind of store, such as s3fs, and the extra from where Comity was installed:"
-                " pip install '/path/to/comity[buckets]'"
+                f"{self.address} requires a package that is not installed ({self._redacted(exc)}). Install"
+                " the package for this type of storage, such as s3fs, and install the `buckets` extra from"
+                " the same source as Comity: pip install '/path/to/comity[buckets]'"
             ) from None
         return files, str(root).rstrip("/")
 
@@ -310,7 +317,7 @@ def _received(files: Any, path: str, where: str, bytes_max: int) -> bytes:
     """Download bytes in pieces, if they are not too many."""
     size = int(files.info(path)["size"])
     if size > bytes_max:
-        raise FileError(f"{where} has {size} bytes, and `partner_bytes_max` is {bytes_max}")
+        raise FileError(f"{where} is {size} bytes, which exceeds `partner_bytes_max` ({bytes_max}).")
     # A BytesIO hands its bytes over without a second copy.
     data = io.BytesIO()
     for at in range(0, size, PIECE_BYTES):

@@ -47,8 +47,9 @@ def delete_copies(
     if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
         whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
         raise FileError(
-            f"{old[0].asset} is out of date, and `exchange` lacks the location of its copy for {whom}: call"
-            " copy_approved once on a comity.Files with all locations that it was copied to, and without `publish`"
+            f"Cannot delete the out-of-date copy of {old[0].asset} for {whom}, because its location is no"
+            " longer in `exchange`. Create a comity.Files without `publish`, include every location that"
+            " the asset was copied to, and call copy_approved() on it once."
         )
     return deleted.total()
 
@@ -77,8 +78,8 @@ def _require_mounted(exchange: Exchange, asset: str) -> None:
     root = exchange.root if isinstance(exchange, FolderExchange) else None
     if root is not None and root.is_dir() and not any(root.glob("*")):
         raise FileError(
-            f"{root} is empty, although a copy of {asset} is on record: mount it. If its copies are really gone,"
-            f" make the folder {root / AssetName.of_id(asset).member}"
+            f"{root} is empty, but Comity has a record of copying {asset} there. Check that it is mounted."
+            f" If the copies really are gone, create the directory {root / AssetName.of_id(asset).member}"
         )
 
 
@@ -97,11 +98,12 @@ def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterato
     elif isinstance(exchange, FolderExchange):
         if record is None and exchange.has(name):
             raise FileError(
-                f"{exchange.where(name)} may be out of date, and has no sidecar that tells: delete it"
+                f"{exchange.where(name)} may be out of date, but it has no valid sidecar file to identify"
+                " its version. Delete it manually."
             )
         if not exchange.root.is_dir():
             raise FileError(
-                f"{exchange.address} is missing, so its copies that are out of date are not deleted"
+                f"{exchange.address} does not exist, so the out-of-date copies in it were not deleted."
             )
         if current is not None and _unlink(exchange.root, exchange.root / name):
             yield current
@@ -112,8 +114,11 @@ def _unlink(root: Path, path: Path) -> bool:
     was_there = False
     # A link in a shared folder could lead to the organization's own files.
     if not path.parent.resolve().is_relative_to(root.resolve()):
-        raise FileError(f"{path} is out of date, and is not deleted: a link leads out of {root}")
-    with disk_errors(f"{path} is out of date, and cannot be deleted"):
+        raise FileError(
+            f"The out-of-date copy {path} was not deleted, because its path contains a symbolic link that"
+            f" points outside {root}."
+        )
+    with disk_errors(f"Cannot delete the out-of-date copy {path}"):
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
             was_there = True

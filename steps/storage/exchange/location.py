@@ -118,7 +118,7 @@ def copying_alone(own: Path) -> Generator[None]:
     """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
     # Use a separate lock. A slow network must not block the organization's own versions.
     turn = own.parent / NEXT_FOLDER
-    with disk_errors(f"{own} cannot be copied"):
+    with disk_errors(f"Cannot copy {own}"):
         turn.mkdir(PRIVATE.folder, exist_ok=True)
         with folder_lock(turn):
             yield
@@ -153,7 +153,8 @@ class FolderExchange:
         nearest = next(folder for folder in path.parents if os.path.lexists(folder))
         if not os.path.isdir(nearest) or not os.access(nearest, os.W_OK | os.X_OK):  # noqa: PTH112  # `Path` may raise
             raise FileError(
-                f"{path} cannot be written: {nearest} is not a folder that this user may write to"
+                f"Cannot write {path}, because {nearest} is not a directory that the current user can write"
+                " to."
             )
 
     def _require_no_alias(self, name: str) -> None:
@@ -205,9 +206,9 @@ class FolderExchange:
     def _on_listing_error(self, exc: OSError) -> None:
         """Raise an error, unless a partner's folder is closed, or does not exist yet or any more."""
         if isinstance(exc, PermissionError) and exc.filename != str(self.root):
-            log.warning("%s cannot be listed, and is left out: %s", exc.filename, exc.strerror)
+            log.warning("Skipping %s, which cannot be listed: %s", exc.filename, exc.strerror)
         elif not isinstance(exc, FileNotFoundError):
-            raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
+            raise FileError(f"Cannot list {exc.filename}: {exc.strerror}") from exc
 
 
 def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
@@ -219,7 +220,9 @@ def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
         if name.endswith(SIDECAR_ENDING):
             yield name.removesuffix(SIDECAR_ENDING)
     if next(files, None) is not None:
-        log.warning("%s holds more than %d files and folders; the others are left out", address, LISTED_MAX)
+        log.warning(
+            "%s contains more than %d files and directories. The rest are ignored.", address, LISTED_MAX
+        )
 
 
 def _salted(file: ReadFile | SealedFile, sidecar: bytes) -> ReadFile | SealedFile:

@@ -11,8 +11,9 @@ from http import HTTPStatus
 from typing import Any, Final
 
 REMEDY: Final = (
-    "Give the writer s3:ListBucketVersions, s3:GetObjectVersion, s3:DeleteObjectVersion,"
-    " s3:ListBucketMultipartUploads and s3:AbortMultipartUpload. Under an object lock, try again when it has ended"
+    "Grant the writer s3:ListBucketVersions, s3:GetObjectVersion, s3:DeleteObjectVersion,"
+    " s3:ListBucketMultipartUploads, and s3:AbortMultipartUpload. If an object lock applies, try again"
+    " after it expires."
 )
 _DIRECTORY_BUCKET: Final = "--x-s3"
 """The end of the name of S3's directory buckets. They have no versions, and list only whole folders."""
@@ -40,7 +41,7 @@ def delete_versions(files: Any, prefix: str, is_unwanted: Callable[[ObjectVersio
         bucket, _, key = version.path.partition("/")
         files.call_s3("delete_object", Bucket=bucket, Key=key, VersionId=version.id)
     if any(map(is_unwanted, versions_in(files, prefix) if unwanted else ())):
-        raise OSError("the store still lists an object version after its deletion")
+        raise OSError("an object version is still listed after it was deleted")
     return {version.path for version in unwanted}
 
 
@@ -92,5 +93,5 @@ def _entries(files: Any, call: str, prefix: str, field: str, marker: str) -> Ite
             return
         following = {name: page[f"Next{name}"] for name in ("KeyMarker", marker) if page.get(f"Next{name}")}
         if following in ({}, after):
-            raise OSError("the store cuts its listing, and names no next page")
+            raise OSError("the listing was truncated without a marker for the next page")
         after = following

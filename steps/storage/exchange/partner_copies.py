@@ -53,6 +53,7 @@ from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderEx
 from comity.steps.storage.exchange.settings import SharedLocations
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError
+from comity.steps.tables.formats import as_sentence
 
 NOTE_BYTES_MAX: Final = 64
 _NOTE_ENDING: Final = ".copied"
@@ -71,11 +72,11 @@ class WildcardCopy:
 
     def in_words(self) -> str:
         """The warning for the people who run the work."""
-        classes = f" of data class {', '.join(self.data_classes)}" if self.data_classes else ""
+        classes = f" (data class: {', '.join(self.data_classes)})" if self.data_classes else ""
         return (
-            f"partners can read {self.asset}{classes}, because `publish` has the wildcard {self.pattern!r}."
-            " If they may, name the asset in `publish`."
-            f" If they may not, take the wildcard out of `publish` and remove {self.copy}"
+            f"Partners can read {self.asset}{classes}, because it matches the wildcard {self.pattern!r} in"
+            " `publish`. If this is intended, list the asset explicitly in `publish`. If not, remove the"
+            f" wildcard from `publish` and delete {self.copy}"
         )
 
 
@@ -157,7 +158,7 @@ class PartnerCopies:
             if old:
                 delete_copies(client, self.shared, [self.name], self.own, list(old))
         except (FileError, NodeError) as exc:
-            log.warning("a copy of %s that is out of date may be left: %s", self.asset, exc)
+            log.warning("An out-of-date copy of %s may not have been deleted: %s", self.asset, exc)
         return CopyOutcome(wildcard, refused)
 
     def note_due(self) -> None:
@@ -180,7 +181,10 @@ class PartnerCopies:
                 # The node is asked under the lock. So a newer version is either known to it, or is written later.
                 with copying_alone(self.own):
                     file = version_with(self.own, digest)
-                    gone = f"the approved version {actuation[:16]} is not kept here any more: make the asset again"
+                    gone = (
+                        f"the approved version {actuation[:16]} is no longer stored here, so the asset must"
+                        " be materialized again"
+                    )
                     lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
                     if file is not None:
                         self._require_reachable(client, actuation, member)
@@ -259,7 +263,9 @@ class PartnerCopies:
 
     def _note_failure(self, error: FileError) -> CopyFailedError:
         self.note_due()
-        return CopyFailedError(f"{error}; the next run that writes or reads it tries again")
+        return CopyFailedError(
+            f"{as_sentence(error)} The next run that writes or reads the asset will retry the copy."
+        )
 
     def are_due(self, sidecar: bytes, *, recovered: bool) -> bool:
         """Whether a read has to make the copies. Reading an asset that was never published does not publish it.
@@ -292,7 +298,12 @@ class PartnerCopies:
             ).data_classes
         except NodeError as exc:
             if wildcard:
-                log.warning("comity node doctor does not know that partners can read %s: %s", self.asset, exc)
+                log.warning(
+                    "Could not notify the node that partners can read %s, so `comity node doctor` will not"
+                    " report it: %s",
+                    self.asset,
+                    exc,
+                )
         return WildcardCopy(self.asset, wildcard, copy, classes) if wildcard else None
 
     def _note_path(self) -> Path:
@@ -324,8 +335,11 @@ def _ask_release(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
             # Any other 404 allows nothing: a proxy's, or that of a node which does not hold the version.
             return ReleaseAnswer(True)
-        who = "every member" if member == EVERYBODY else member
-        message = f"whether {who} may have it is not decided ({exc}); the next run that reads it asks again"
+        who = "all members" if member == EVERYBODY else member
+        message = (
+            f"no decision could be obtained on releasing it to {who} ({exc}); the next run that reads the"
+            " asset will try again"
+        )
         return ReleaseAnswer(False, causes=[TermForm("copy_undecided", {"member": member}, message=message)])
 
 
@@ -355,7 +369,7 @@ def tell_not_copied(
     if not causes:
         return "", []
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{form.assets[0]} is materialized, and some or all partners get no copy of it: {reasons}"
+    message = f"{form.assets[0]} was materialized, but was not copied to some or all partners: {reasons}"
     with contextlib.suppress(NodeError):
         client.refused(replace(form, message=message, codes=copy_codes(causes)))
     return message, causes

@@ -43,8 +43,10 @@ class SharedLocations:
         """The member's own location, or else the one that all share. Raises: ConfigError: there is neither."""
         exchange = self.locations.get(member) or self.locations.get(EVERYBODY)
         if exchange is None:
-            known = f" with {member}: add it to `exchange`" if self.locations else ": give one in `exchange`"
-            raise ConfigError(f"the IO manager has no location that is shared{known}")
+            known = (
+                f" for {member}. Add one to `exchange`." if self.locations else ". Specify one in `exchange`."
+            )
+            raise ConfigError(f"The IO manager has no shared location{known}")
         return exchange
 
 
@@ -61,14 +63,14 @@ def location(setting: str, value: object) -> str:
     protocol, place, rest = address[1].lower(), address[2], address[3].rstrip("/")
     if protocol in _NO_STORES or protocol not in _protocols():
         raise ConfigError(
-            f"{setting} begins with {address[1]}:// and is not a store that partners can share: give an address such"
-            " as s3://BUCKET/FOLDER, or the path of a folder"
+            f"{setting} uses {address[1]}://, which is not a storage protocol that can be shared with"
+            " partners. Specify a URL such as s3://BUCKET/FOLDER, or a directory path."
         )
     if not place or "?" in rest or "::" in rest or ":" in place.rpartition("@")[0]:
         # The rest of an address may hold a password.
         raise ConfigError(
-            f"{setting} is not a plain address: write {protocol}://BUCKET/FOLDER. Keys belong into `exchange_options`,"
-            " or into the environment"
+            f"{setting} must be a plain URL of the form {protocol}://BUCKET/FOLDER. Put credentials in"
+            " `exchange_options` or in environment variables."
         )
     return f"{protocol}://{place}{rest}"
 
@@ -79,7 +81,7 @@ def _protocols() -> frozenset[str]:
         from fsspec import available_protocols
     except ImportError:
         raise ConfigError(
-            "addresses need a package that is missing. Install it from where Comity was installed:"
+            "Remote locations require fsspec. Install the `buckets` extra from the same source as Comity:"
             " pip install '/path/to/comity[buckets]'"
         ) from None
     return frozenset(available_protocols())
@@ -117,7 +119,8 @@ def shared_locations(
     for member, named in places.items():
         if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
             raise ConfigError(
-                f"{setting}: {member!r} is not a member: write {{'clinic-south.example': 's3://...'}}"
+                f"{setting}: {member!r} is not a valid member name. Use a mapping such as"
+                " {'clinic-south.example': 's3://...'}."
             )
         where = location(setting, named)
         if "://" in where:
@@ -151,6 +154,6 @@ def _variable(name: str) -> str:
     value = os.environ.get(name)
     if value is None:
         raise _UnsetError(
-            f"the environment variable {name} is not set, and the exchange with partners needs it"
+            f"The environment variable {name} is required for the exchange with partners, but it is not set."
         )
     return value

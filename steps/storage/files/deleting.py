@@ -58,7 +58,7 @@ class OldFiles:
             for path in self.paths:
                 self._unlink(path, sidecar_of(path))
         except OSError as exc:
-            raise FileError(f"{exc.filename} cannot be deleted: {exc.strerror}") from exc
+            raise FileError(f"Cannot delete {exc.filename}: {exc.strerror}") from exc
         return files
 
     def _unlink(self, path: Path, file: Path) -> bool:
@@ -121,7 +121,13 @@ def _is_in_place(path: Path) -> bool:
 def _doubt(path: Path, old: OldFiles) -> str:
     """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
     if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
-        return f"{path} may have been written again without a record, in audit mode or without a policy"
+        return (
+            f"{path} may have been overwritten without a record, either in audit mode or while no policy"
+            " covered it."
+        )
     if _is_in_place(path) and (staged := [*unfinished(path), *unfinished(path, sidecars=True)]):
-        return f"{staged[0]} is staged: wait for its step, or else read the asset in a step, which finishes the write"
+        return (
+            f"{staged[0]} is still staged. Wait for its step to finish, or read the asset in a step to"
+            " complete the interrupted write."
+        )
     return ""

@@ -67,7 +67,8 @@ def require_whole(permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if the permit limits an output that is not a table. Only tables can be restricted."""
     if limits(permitted):
         message = (
-            f"{permitted.asset} is permitted only in part, or as a table, and only tables can be held to that"
+            f"The permit for {permitted.asset} restricts its data or requires a table, but the output is not"
+            " a table. Comity can enforce such a permit only on tables."
         )
         raise unwritable("restriction_not_enforceable", message, asset=permitted.asset)
 

@@ -77,7 +77,7 @@ class Sealer:
             ConfigError: there is no such place.
             NodeError: the node does not answer.
         """
-        where = location("the place", place)
+        where = location("The location", place)
         bucket = BucketExchange(where) if "://" in where else None
         names = list(bucket.names() if bucket else map(str, beside_sidecars(_folder(where), _BESIDE)))
         for number, name in enumerate(names):
@@ -100,7 +100,9 @@ class Sealer:
         ]
         known = self.client.sealed_versions(own)
         if is_clear and own and known.unknown == own:
-            raise FileError(f"{where} is in clear, and the node has no record of it: materialize it again")
+            raise FileError(
+                f"{where} is unencrypted, and the node has no record of it. Materialize the asset again."
+            )
         return next((bodies[version] for version in known.versions), None)
 
     def _seal_slot(self, path: Path) -> None:
@@ -123,7 +125,10 @@ class Sealer:
                 return
             if recorded is not None and recorded.content.digest.hex() != file.digest:
                 # It was changed, or written in audit mode. No key would be given for it.
-                raise FileError(f"{path} is in clear, and is not the recorded version: materialize it again")
+                raise FileError(
+                    f"{path} is unencrypted and does not match the recorded version. Materialize the asset"
+                    " again."
+                )
             _replace(path, before, _sealed(file, actuation, self.secret))
             self.done.changed += 1
         else:
@@ -143,7 +148,9 @@ class Sealer:
         elif file is not None and actuation is not None:
             sealed = _sealed(file, actuation, self.secret)
             if bucket.sidecar(name) != sidecar:
-                raise FileError(f"{bucket.where(name)} was replaced meanwhile: run the command again")
+                raise FileError(
+                    f"{bucket.where(name)} was replaced while the command was running. Run the command again."
+                )
             # This also deletes the bytes of the version before.
             bucket.write(name, sealed, with_salt(sidecar, b""))
             self.done.changed += 1
@@ -172,13 +179,16 @@ def _require_no_values(root: Path) -> None:
     folder = root / INTERMEDIATE_FOLDER
     if folder.is_dir() and any(_is_clear(file, _PICKLE_BYTES) for file in files_below(folder)):
         raise FileError(
-            f"{folder} has values of graphs in clear, maybe sealed data: delete it between two runs"
+            f"{folder} contains unencrypted intermediate op outputs, which may include sealed data. Delete"
+            " it while no run is in progress."
         )
 
 
 def _folder(where: str) -> Path:
     if not Path(where).is_dir():
-        raise ConfigError(f"{where} is not a folder: name the `base` of your store, or an exchange")
+        raise ConfigError(
+            f"{where} is not a directory. Specify your store's `base` directory or an exchange location."
+        )
     return Path(where)
 
 
@@ -189,7 +199,9 @@ def _sealed(file: ReadFile, actuation: Actuation, secret: bytes) -> bytes:
     sealing(file.data, file.digest, heading, heading.key(secret), file.salt)(sealed)
     again = sealed_in(file.path, sealed.getvalue())
     if again is None or again.opened(heading.key(secret)).data != file.data:
-        raise FileError(f"{file.path} does not open after it was sealed, and stays as it is")
+        raise FileError(
+            f"{file.path} was left unchanged, because a test decryption of its sealed version failed."
+        )
     return sealed.getvalue()
 
 
@@ -201,7 +213,7 @@ def _replace(path: Path, before: os.stat_result, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
         if not os.path.samestat(before, path.lstat()):
-            raise FileError(f"{path} was replaced meanwhile: run the command again")
+            raise FileError(f"{path} was replaced while the command was running. Run the command again.")
 
     partial = path.with_name(f".{before.st_ino:x}.partial")
     # A command that was killed may have left it.
@@ -225,13 +237,14 @@ def unseal(place: str, secrets: Mapping[bytes, bytes], on_progress: OnProgress) 
                 continue
             if (secret := secrets.get(file.heading.secret)) is None:
                 raise FileError(
-                    f"{path} is {file.heading.asset}, under the secret {file.heading.secret.hex()}. It is a partner's"
-                    " file, or only a newer backup has that secret"
+                    f"{path} contains {file.heading.asset} and is sealed with the secret"
+                    f" {file.heading.secret.hex()}, which is not available. Either it is a partner's file,"
+                    " or that secret is only in a newer backup."
                 )
             if (member := AssetName.of_id(file.heading.asset).member) in path.relative_to(place).parts[:-1]:
                 raise FileError(
-                    f"{path} is a copy, which partners could then read without a permit. If you want that, name its"
-                    f" folder {member}"
+                    f"{path} is a copy for partners, who could read it without a permit once it is unsealed."
+                    f" If that is what you want, run the command on its {member} directory."
                 )
             plain = file.opened(file.heading.key(secret))
             AssetFolder(path.parent, shared=False).keep_salt(path, plain.salt)

@@ -146,15 +146,16 @@ class StagedFile:
         else:
             stands = holds(self.beside, self.prepared.data) if self.large is None else self.large.stands
         if not stands:
-            raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
+            raise unwritable("staged_bytes_changed", "The staged data was modified after it was written.")
         if self.ciphertext is None and self.prepared.data.startswith(MAGIC):
             raise unwritable(
-                "not_a_table", "the data are a sealed file, which readers would take for another version"
+                "not_a_table",
+                "The output is itself a sealed file, which readers would mistake for a different version.",
             )
 
 
 def _state_of(path: Path) -> tuple[int, int, int]:
-    with disk_errors(f"{path} cannot be read"):
+    with disk_errors(f"Cannot read {path}"):
         status = path.lstat()
     return status.st_ino, status.st_mtime_ns, status.st_size
 
@@ -250,7 +251,9 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         elif (file := read_file(path)) is not None:
             whole = PreparedFile(file.data, adopted=True)
         else:
-            raise FileError(f"{path} is not there: a function that returns it has written it")
+            raise FileError(
+                f"{path} does not exist. A function that returns this path must write the file first."
+            )
         try:
             if self.form == "csv":
                 from comity.steps.tables.csv_normalizing import uniform_csv
@@ -338,7 +341,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             return beside, lock, LargeFile(beside, OpenFile(beside), salted(digests[0], salt), salt)
         except OSError as exc:
             lock.release()
-            raise FileError(f"{beside} cannot be read: {exc.strerror}") from exc
+            raise FileError(f"Cannot read {beside}: {exc.strerror}") from exc
 
     def verify(
         self, staged: StagedFile, permitted: PermittedOutput, declared: DeclaredColumns
@@ -378,7 +381,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
 
     def shared_file(self, staged: StagedFile, prepared: PreparedFile) -> WriteContent:
         def write(file: BinaryIO) -> None:
-            with disk_errors(f"{staged.beside} cannot be read"):
+            with disk_errors(f"Cannot read {staged.beside}"):
                 copy_of(OpenFile(staged.beside))(file)
             file.write(prepared.salt_beside)
 
@@ -389,7 +392,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         if not self.place.promote(
             staged.path, staged.beside, with_salt(sidecar, staged.prepared.salt_beside)
         ):
-            raise FileError(f"what was staged for {staged.path} is not there any more")
+            raise FileError(f"The staged data for {staged.path} no longer exists.")
         staged.lock.release()
 
     def put_back(self, slot: Slot, digest: str) -> bool:
@@ -416,7 +419,8 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         file = self._read(path)
         if file is None:
             raise FileMissingError(
-                f"there is no file of {words} yet, at {path}: materialize it, or wait until its step has"
+                f"There is no file for {words} at {path} yet. Materialize the asset, or wait for its step to"
+                " finish."
             )
         version = FormattedFile(file, self.form).as_version(str(path), read_sidecar(path) or b"")
         return replace(version, recovered=recovered)

@@ -69,9 +69,10 @@ class PartnerInput:
             return copies[0]
         asset, where = words_of(self.name, partition), " and ".join(map(self.exchange.where, names.values()))
         if copies:
-            raise FileError(f"{len(copies)} files for {asset} at {where}")
+            raise FileError(f"Expected one file for {asset}, but found {len(copies)}: {where}")
         raise FileMissingError(
-            f"there is no file of {asset} yet, at {where}: materialize it, or wait until its writer has published it"
+            f"There is no file for {asset} yet (checked {where}). Materialize the asset, or wait for the"
+            " partner to publish it."
         )
 
 
@@ -114,9 +115,9 @@ class Files(Store):
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
-            raise ConfigError(f"the format of files is {self.format!r}, not one of {', '.join(FORMATS)}")
+            raise ConfigError(f"Invalid file format {self.format!r}. Expected one of: {', '.join(FORMATS)}.")
         if isinstance(self.publish, str):
-            raise ConfigError(f"publish is a list of assets: write publish=[{self.publish!r}]")
+            raise ConfigError(f"`publish` must be a list of assets. Use publish=[{self.publish!r}].")
         require_versions(self.versions)
         # A step may change its working directory.
         object.__setattr__(self, "base", Path(local_path("base", self.base)).absolute())
@@ -179,7 +180,9 @@ class Files(Store):
             return None
         shared = self._locations(self.exchange)
         if not shared.locations:
-            raise ConfigError("the store has no exchange: give the location that is shared with partners")
+            raise ConfigError(
+                "The store has no `exchange`. Set it to the location that is shared with partners."
+            )
         name = name_of([member, *slot.path], slot.partition, self.form)
         return PartnerCopies(
             asset=f"{member}/{slot.name}",
