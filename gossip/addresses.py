@@ -23,7 +23,9 @@ def parse_address(address: str) -> tuple[str, str, int]:
     """
     match = _ADDRESS.fullmatch(address)
     if match is None or int(match[3]) > _PORT_MAX:
-        raise ConfigError(f"address {address!r} is not of the form /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT")
+        raise ConfigError(
+            f"Invalid address {address!r}. Expected the format /ip4|ip6|dns|dns4|dns6/HOST/tcp/PORT."
+        )
     kind, host = match[1], match[2]
     if kind.startswith("dns"):
         valid = _HOST_NAME.fullmatch(host) is not None
@@ -34,5 +36,5 @@ def parse_address(address: str) -> tuple[str, str, int]:
         except ValueError:
             valid = False
     if not valid:
-        raise ConfigError(f"address {address!r}: {host!r} is not a host of kind {kind}")
+        raise ConfigError(f"Invalid address {address!r}: {host!r} is not a valid {kind} host.")
     return kind, host, int(match[3])

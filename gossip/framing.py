@@ -61,10 +61,10 @@ def encode_frame(frame: Frame) -> bytes:
         LocalProtocolError: the request id or the payload is outside of its bounds.
     """
     if not 0 <= frame.request_id <= INT_MAX:
-        raise LocalProtocolError(f"request id {frame.request_id}")
+        raise LocalProtocolError(f"request ID {frame.request_id} is out of range")
     if len(frame.payload) > FRAME_BYTES_MAX:
         raise LocalProtocolError(
-            f"a payload of {len(frame.payload)} bytes; at most {FRAME_BYTES_MAX} are allowed"
+            f"the payload is {len(frame.payload)} bytes, but the limit is {FRAME_BYTES_MAX}"
         )
     if len(frame.payload) >= _LONG_BYTES_MIN:
         head = pack([FRAME_VERSION, int(frame.kind), frame.request_id, b""]).removesuffix(_EMPTY)
@@ -99,7 +99,7 @@ class FrameReader:
                 and on every later call.
         """
         if self._broken:
-            raise DecodeError("the stream was already broken")
+            raise DecodeError("the stream is unusable after an earlier error")
         frames: list[Frame] = []
         start = 0
         view = memoryview(data)
@@ -127,7 +127,7 @@ class FrameReader:
     def _length(self, data: memoryview | bytearray, start: int) -> int:
         length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
         if length > self._body_max:
-            raise DecodeError(f"a frame of {length} bytes; at most {self._body_max} are allowed")
+            raise DecodeError(f"the frame is {length} bytes, but the limit is {self._body_max}")
         return length
 
     def _decode_long(self, body: memoryview) -> Frame | None:
@@ -146,14 +146,14 @@ class FrameReader:
     def _decode(self, body: bytes) -> Frame:
         value = decode_value(body, self._body_max)
         if type(value) is not list or len(value) != _FIELDS:
-            raise DecodeError("a frame is an array of four")
+            raise DecodeError("a frame must be an array of four elements")
         version, kind, request_id, payload = value
         if type(version) is not int or version != FRAME_VERSION:
-            raise DecodeError(f"frame version {version!r}; {FRAME_VERSION} is known")
+            raise DecodeError(f"unsupported frame version {version!r} (expected {FRAME_VERSION})")
         if type(kind) is not int or kind not in _KINDS:
-            raise DecodeError(f"frame kind {kind!r}")
+            raise DecodeError(f"unknown frame kind {kind!r}")
         if type(request_id) is not int or request_id < 0:
-            raise DecodeError("a request id is a natural number")
+            raise DecodeError("a request ID must be a non-negative integer")
         if type(payload) is not bytes or len(payload) > self._payload_max:
-            raise DecodeError("a payload is a byte string within its bound")
+            raise DecodeError("a payload must be a byte string within the size limit")
         return Frame(_KINDS[kind], request_id, payload)

@@ -25,12 +25,18 @@ ANSWER_BYTES_MAX: Final = 8_192
 _STATUS: Final = re.compile(rb"HTTP/1\.\d (\d{3})\b")
 _FIRST_BYTE: Final = b"\x13"
 """A node that accepts a connection begins with this byte: the length of `/multistream/1.0.0` and a newline."""
-_LOG_IN: Final = "it does not accept the user and the password, or none are set. Check them"
+_LOG_IN: Final = "the proxy username and password are missing or were rejected. Check the credentials"
 _MEANINGS: Final = {
-    200: "no node answers in the tunnel. Check the address, and that the proxy does not inspect this traffic",
+    200: (
+        "no node responded through the tunnel. Check the address, and make sure that the proxy does not"
+        " inspect this traffic"
+    ),
     401: _LOG_IN,
     407: _LOG_IN,
-    403: "its rules forbid this host or port. Ask its operator to allow CONNECT to it",
+    403: (
+        "the proxy blocks this host or port. Ask its administrator to allow CONNECT requests to that"
+        " destination"
+    ),
 }
 
 
@@ -63,18 +69,25 @@ async def tunnel(
                 return opened
     except (OSError, UnicodeError, trio.BrokenResourceError):
         if status is None:
-            raise ProxyError(f"{name} cannot be reached. Check its address, and that it runs") from None
+            raise ProxyError(
+                f"{name} is unreachable. Check its address and make sure that it is running"
+            ) from None
     finally:
         if stream is not None:
             stream.socket.close()
     if status is None:
-        raise ProxyError(f"{name} gives no answer in {PROXY_S:g} s when asked for {place}. Check both")
+        raise ProxyError(
+            f"{name} did not respond within {PROXY_S:g} s when connecting to {place}. Check the proxy and"
+            " the destination"
+        )
     if not status:
-        raise ProxyError(f"{name} does not answer in HTTP. Check its address and its port")
+        raise ProxyError(f"{name} did not send an HTTP response. Check its address and port")
     meaning = _MEANINGS.get(
-        status, "it opens no connection. Check that the node there runs, and the proxy's log"
+        status,
+        "the proxy could not open a connection. Make sure that the remote node is running, and check the"
+        " proxy's log",
     )
-    raise ProxyError(f"{name} answers {status} when asked for {place}: {meaning}")
+    raise ProxyError(f"{name} returned status {status} when connecting to {place}: {meaning}")
 
 
 async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.SocketStream:
@@ -84,7 +97,7 @@ async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.Sock
         ProxyError: neither way gives a connection.
     """
     opened: list[trio.SocketStream] = []
-    failed, problem = trio.Event(), "the proxy gives no answer"
+    failed, problem = trio.Event(), "the proxy did not respond"
 
     async def attempt(connect: Connect) -> None:
         nonlocal problem
@@ -106,7 +119,7 @@ async def direct_or_proxied(proxied: Connect, host: str, port: int) -> trio.Sock
     for spare in opened[1:]:
         spare.socket.close()
     if not opened:
-        raise ProxyError(f"a direct connection fails, and {problem}")
+        raise ProxyError(f"the direct connection failed, and {problem}")
     return opened[0]
 
 

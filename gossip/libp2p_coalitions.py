@@ -45,7 +45,7 @@ async def name_coalition(pipe: MuxedByteStream, coalition: bytes) -> None:
         if not accepted:
             await pipe.abandon()
     if not accepted:
-        raise TransportError("the peer does not count this node among the nodes of this coalition")
+        raise TransportError("the peer does not recognize this node as part of the coalition")
 
 
 class GossipHost:

@@ -102,7 +102,7 @@ class PacedStream(MuxedByteStream):
             with trio.move_on_after(SILENCE_S, shield=True) as stalled:
                 await super().write(piece)
             if stalled.cancelled_caught:
-                raise TransportError("the connection takes no data")
+                raise TransportError("the connection stalled while sending data")
             start += len(piece)
 
     async def _wait_for_window(self) -> None:
@@ -160,7 +160,7 @@ class FileRequests:
         if not self._timeouts:
             while self._streams:
                 self._streams.popitem()[1].scope.cancel()
-        raise RequestError(Reason.TIMEOUT, self._peer, f"no data for {timeout_s:g} s")
+        raise RequestError(Reason.TIMEOUT, self._peer, f"no data received for {timeout_s:g} s")
 
     def _prolong(self) -> None:
         now = trio.current_time()
@@ -196,7 +196,9 @@ class FileRequests:
         except RequestError as exc:
             opening.outcome = exc
         except UnknownProtocolError:
-            opening.outcome = RequestError(Reason.UNSUPPORTED, self._peer, "its release cannot send files")
+            opening.outcome = RequestError(
+                Reason.UNSUPPORTED, self._peer, "the peer's version of Comity does not support file transfers"
+            )
         except TransportError as exc:
             opening.outcome = RequestError(Reason.UNREACHABLE, self._peer, str(exc))
         finally:
@@ -208,6 +210,6 @@ class FileRequests:
     async def _name_coalition(self, pipe: PacedStream, relay: PeerName) -> None:
         reply = await pipe.exchange(self._coalition, len(ACCEPTED))
         if reply == UNWILLING:
-            raise RequestError(Reason.RELAY_UNWILLING, self._peer, "said by the peer", relay=relay)
+            raise RequestError(Reason.RELAY_UNWILLING, self._peer, "reported by the peer", relay=relay)
         if reply != ACCEPTED:
-            raise TransportError("the peer has not accepted the stream for files")
+            raise TransportError("the peer did not accept the file transfer stream")

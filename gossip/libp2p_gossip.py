@@ -205,7 +205,7 @@ class OneTopicPubsub(Pubsub):
             with (
                 trio.move_on_after(RESET_S, shield=True),
                 contextlib.suppress(TransportError),
-                foreign_errors("a stream"),
+                foreign_errors("stream error"),
             ):
                 await stream.reset()
 
@@ -230,7 +230,7 @@ class OneTopicPubsub(Pubsub):
         ):
             return
         try:
-            with foreign_errors("a message"):
+            with foreign_errors("message error"):
                 await super().push_msg(msg_forwarder, msg)
         except TransportError as exc:
             _log.debug("gossip_failed", extra={"detail": str(exc)})
@@ -242,7 +242,7 @@ class OneTopicPubsub(Pubsub):
         """
         if msg_forwarder != self.my_id and not self._admission.at_pace(msg):
             self._mark_msg_seen(msg)
-            raise ValidationError("its author says more than it may")
+            raise ValidationError("the sender exceeded its message rate limit")
 
     def notify_subscriptions(self, publish_message: rpc_pb2.Message) -> None:
         """Pass a message on at once. libp2p's own queue of 32 messages drops those that come in a burst."""
@@ -282,7 +282,7 @@ class Libp2pGossip:
     def publish(self, payload: bytes) -> None:
         if len(payload) > NOTICE_BYTES_MAX:
             raise LocalProtocolError(
-                f"a message of {len(payload)} bytes; at most {NOTICE_BYTES_MAX} are allowed"
+                f"the message is {len(payload)} bytes, but the limit is {NOTICE_BYTES_MAX}"
             )
         # A buffer for one message. If a node publishes no more often than the port allows, the buffer is empty here.
         self._outgoing = payload

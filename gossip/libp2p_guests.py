@@ -74,17 +74,17 @@ class _SecuredConnection:
         self._conn, self._turn = conn, turn
 
     async def read(self) -> bytes:
-        with foreign_errors("the connection ended"):
+        with foreign_errors("the connection was closed"):
             data = await self._conn.read()
         if not data:
-            raise TransportError("the connection ended")
+            raise TransportError("the connection was closed")
         await self._turn()
         return data
 
     async def write(self, data: bytes) -> None:
         for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
             await self._turn()
-            with foreign_errors("the connection ended"):
+            with foreign_errors("the connection was closed"):
                 await self._conn.write(data[start : start + MAX_PLAINTEXT_LENGTH])
 
 
@@ -100,7 +100,7 @@ async def _read_message(pipe: _SecuredConnection) -> bytes:
         if len(data) >= LENGTH_BYTES:
             end = LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES], "big")
         if not len(data) <= end <= LENGTH_BYTES + FRAME_BYTES_MAX:
-            raise TransportError("a message has a wrong length")
+            raise TransportError("invalid message length")
     return bytes(data[LENGTH_BYTES:])
 
 
@@ -111,7 +111,7 @@ async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
             with trio.fail_after(HANDLER_S_MAX):
                 answer = await handler(request)
         except Exception:  # noqa: BLE001  a handler's fault ends this connection, and no more
-            _log.exception("handler_failed", extra={"peer": "a guest"})
+            _log.exception("handler_failed", extra={"peer": "an invitee"})
             return
         await _send(pipe, answer)
 
@@ -236,10 +236,10 @@ class Libp2pGuests:
 
 async def _await_welcome(pipe: Circuit | ISecureConn) -> None:
     """Wait for `WELCOME`, and raise `VisitError` if anything else comes."""
-    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("a welcome"):
+    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("handshake error"):
         if await read_exactly(pipe, len(WELCOME)) == WELCOME:
             return
-    raise VisitError(Fault.TURNED_AWAY, "the node does not expect this guest")
+    raise VisitError(Fault.TURNED_AWAY, "the node is not expecting this invitee")
 
 
 class _Visit:
@@ -256,7 +256,7 @@ class _Visit:
 
     async def ask(self, payload: bytes, *, timeout_s: float) -> bytes:
         if len(payload) > FRAME_BYTES_MAX:
-            raise ConfigError(f"a request has {len(payload)} bytes; at most {FRAME_BYTES_MAX} are allowed")
+            raise ConfigError(f"The request is {len(payload)} bytes, but the limit is {FRAME_BYTES_MAX}.")
         async with self._asking:
             # A proxy may have cut the idle connection, so the second attempt has a new one.
             for _ in range(2):
@@ -266,8 +266,8 @@ class _Visit:
                     answer, self._pipe = await _read_message(pipe), pipe
                     return answer
                 if deadline.cancelled_caught:
-                    raise VisitError(Fault.UNREACHABLE, f"the node gave no answer in {timeout_s:g} s")
-        raise VisitError(Fault.UNREACHABLE, "the node ended the connection without an answer")
+                    raise VisitError(Fault.UNREACHABLE, f"the node did not respond within {timeout_s:g} s")
+        raise VisitError(Fault.UNREACHABLE, "the node closed the connection without responding")
 
     async def open(self) -> _SecuredConnection:
         fault, reasons = Fault.UNREACHABLE, list[str]()
@@ -280,13 +280,13 @@ class _Visit:
                 raise
             except OtherKeyError:
                 fault = Fault.OTHER_KEY
-                reasons.append(f"{address}: the node has another key")
+                reasons.append(f"{address}: the node presented an unexpected key")
             except ProxyError as exc:
                 reasons.append(str(exc))
             except OSError:
-                reasons.append(f"{address}: no connection can be opened")
+                reasons.append(f"{address}: could not connect")
             except (TransportError, trio.TooSlowError):
-                reasons.append(f"{address}: no node completes the handshake")
+                reasons.append(f"{address}: the handshake did not complete")
         raise VisitError(fault, "; ".join(reasons) or "the node has no address")
 
     async def _dial(self, address: str) -> _SecuredConnection:

@@ -71,8 +71,12 @@ PeerId: TypeAlias = ID
 """The libp2p name of a peer: a digest of its public key, or the key itself if it is as short as ours."""
 
 _LISTEN_HINTS: Final = {
-    errno.EADDRINUSE: "; another program, perhaps another node, does: choose another port in `listen`",
-    errno.EADDRNOTAVAIL: "; it is no address of this machine: `listen` takes one that is, or 0.0.0.0 for all",
+    errno.EADDRINUSE: (
+        ". Another program, possibly another node, is using this port. Set a different port in `listen`"
+    ),
+    errno.EADDRNOTAVAIL: (
+        ". Set `listen` to one of this machine's addresses, or to 0.0.0.0 for all interfaces"
+    ),
 }
 SEED_BYTES: Final = 32
 HANDSHAKE_S: Final = 5.0
@@ -222,12 +226,13 @@ class GatedListener(TCPListener):
                 refused += 1
             if refused:
                 _log.debug(
-                    "connection_refused", extra={"detail": f"{refused} were closed without a handshake"}
+                    "connection_refused",
+                    extra={"detail": (f"closed {refused} connections without a handshake")},
                 )
             await trio.sleep(ACCEPT_PAUSE_S)
 
     async def _serve(self, sock: socket.socket) -> None:
-        with suppress(TransportError), foreign_errors("a connection"):
+        with suppress(TransportError), foreign_errors("connection error"):
             async with trio.SocketStream(trio.socket.from_stdlib_socket(sock)) as stream:
                 await self.handler(TrioTCPStream(stream))
 
@@ -266,7 +271,7 @@ class BoundedYamux(Yamux):
     async def _read_data_body(self, length: int) -> bytes:
         if max([length, *map(len, self.stream_buffers.values())]) > UNREAD_BYTES_MAX:
             await self._cleanup_on_error()
-            raise TransportError("the peer has ignored a window")
+            raise TransportError("the peer exceeded the flow control window")
         return await super()._read_data_body(length)
 
 
@@ -345,7 +350,7 @@ class MembersSwarm(Swarm):
         """
         del maddr
         if not isinstance(read_write_closer, TrioTCPStream):
-            raise LocalProtocolError("a listener that is not TCP")
+            raise LocalProtocolError("the listener is not a TCP listener")
         # The address comes from the socket, because libp2p knows no address of a peer on IPv6.
         host = str(read_write_closer.stream.socket.getpeername()[0])
         raw = Incoming(BufferedSocket(read_write_closer.stream), self.security)
@@ -402,7 +407,7 @@ class MembersSwarm(Swarm):
                 return
             self._streams[peer_id] = open_streams + 1
             try:
-                with foreign_errors(f"a stream of {peer_id}"):
+                with foreign_errors(f"error in a stream from {peer_id}"):
                     await stream_handler(stream)
             except TransportError as exc:
                 _log.debug("stream_failed", extra={"detail": str(exc)})
@@ -468,7 +473,7 @@ class MuxedByteStream:
     def __init__(self, stream: INetStream, read_bytes: int = READ_BYTES) -> None:
         muxed = getattr(stream, "muxed_stream", None)
         if not isinstance(muxed, YamuxStream):
-            raise LocalProtocolError("a stream that is not of yamux")
+            raise LocalProtocolError("the stream is not a yamux stream")
         self._stream = stream
         self._muxed = muxed
         self._read, self._read_bytes = 0, read_bytes
@@ -479,11 +484,11 @@ class MuxedByteStream:
         Raises:
             TransportError: the stream is broken.
         """
-        with foreign_errors("a stream"):
+        with foreign_errors("stream error"):
             await self._credit(WINDOW_BYTES - DEFAULT_WINDOW_SIZE)
 
     async def read(self) -> bytes:
-        with foreign_errors("a stream"):
+        with foreign_errors("stream error"):
             try:
                 data = await self._muxed.conn.read_stream(self._muxed.stream_id, self._read_bytes)
             except MuxedStreamEOF:
@@ -493,7 +498,7 @@ class MuxedByteStream:
 
     async def write(self, data: bytes) -> None:
         muxed = self._muxed
-        with foreign_errors("a stream"):
+        with foreign_errors("stream error"):
             if not self._fits_one_frame(data):
                 await muxed.write(data)
                 return
@@ -546,7 +551,7 @@ def new_host(seed: bytes, security: Security, proxy: Connect = trio.open_tcp_str
         ConfigError: the seed has another length.
     """
     if len(seed) != SEED_BYTES:
-        raise ConfigError(f"the seed of the transport key has {len(seed)} bytes, not {SEED_BYTES}")
+        raise ConfigError(f"The transport key seed must be {SEED_BYTES} bytes, got {len(seed)}.")
     swarm = MembersSwarm(seed, security, proxy)
     before = tuple(swarm.notifees)
     host = BasicHost(swarm, disable_identify_address_discovery=True)
@@ -576,7 +581,7 @@ async def running(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -
         async with host.run([Multiaddr(address) for address in listen]):
             try:
                 if len(host.get_transport_addrs()) < len(listen):
-                    raise ConfigError(f"cannot listen on all of {', '.join(listen)}")
+                    raise ConfigError(f"Cannot listen on one or more of these addresses: {', '.join(listen)}")
                 yield
             finally:
                 with trio.move_on_after(CLOSE_S, shield=True):
@@ -596,7 +601,7 @@ def peer_id_of(transport_key: bytes) -> PeerId:
     try:
         return PeerId.from_pubkey(Ed25519PublicKey.from_bytes(transport_key))
     except (ValueError, TypeError) as exc:
-        raise ConfigError(f"not an Ed25519 public key: {transport_key.hex()}") from exc
+        raise ConfigError(f"Invalid Ed25519 public key: {transport_key.hex()}") from exc
 
 
 @contextmanager
@@ -658,7 +663,7 @@ def _check_port(address: str) -> None:
     """Raise `ConfigError` with the reason if an address cannot be bound. libp2p would drop the reason."""
     kind, host, port = parse_address(address)
     if kind not in ("ip4", "ip6"):
-        raise ConfigError(f"listen address {address!r}: an IP address is needed, not a name")
+        raise ConfigError(f"The listen address {address!r} must use an IP address, not a hostname.")
     if port == 0:
         return
     with socket.socket(socket.AF_INET if kind == "ip4" else socket.AF_INET6) as probe:
@@ -667,4 +672,4 @@ def _check_port(address: str) -> None:
             probe.bind((host, port))
         except OSError as exc:
             hint = _LISTEN_HINTS.get(exc.errno or 0, "")
-            raise ConfigError(f"cannot listen on {address}: {exc.strerror}{hint}") from exc
+            raise ConfigError(f"Cannot listen on {address}: {exc.strerror}{hint}.") from exc

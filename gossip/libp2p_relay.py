@@ -86,7 +86,7 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
     """
     if conn is None:
         raise TransportError("there is no connection")
-    with foreign_errors("a new stream"):
+    with foreign_errors("cannot open a stream"):
         # If yamux is cancelled here, it loses one of the connection's 256 places for streams.
         with trio.fail_after(HANDSHAKE_S, shield=True):
             stream = await conn.new_stream()
@@ -96,7 +96,7 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
         except BaseException as exc:
             await MuxedByteStream(stream).abandon()
             if _is_refusal(exc):
-                raise UnknownProtocolError(f"a new stream: {exc}") from exc
+                raise UnknownProtocolError(f"cannot open a stream: {exc}") from exc
             raise
     return stream
 
@@ -183,7 +183,7 @@ class Circuit(ReadWriteCloser):
         if self.ended:
             scope.cancel()
         try:
-            with foreign_errors("a circuit"), scope:
+            with foreign_errors("relayed connection error"), scope:
                 yield
         except TransportError:
             self.end()
@@ -238,7 +238,7 @@ class Circuit(ReadWriteCloser):
             raw = RawConnection(self, initiator, ConnectionType.RELAYED)
             secured = await swarm.upgrader.upgrade_security(raw, initiator, peer_id)
             if secured.get_remote_peer() != peer_id:
-                raise TransportError("the relay has brought another peer than it named")
+                raise TransportError("the relay connected a different peer than the one it announced")
             decrypted = secured.read
 
             async def read(n: int | None = None) -> bytes:
@@ -324,7 +324,7 @@ class Circuits:
                 task_status.started()
                 await circuit.watch(conn, lambda: direct(self._swarm, peer_id) is not None)
         if circuit.conn is None:
-            raise TransportError("the relay has not connected the peer")
+            raise TransportError("the relay did not connect to the peer")
 
     async def _accept(self, stream: INetStream) -> None:
         """Relay a circuit, or be its other end. Every refusal is the same reset, so it tells nothing."""
@@ -354,7 +354,7 @@ class Circuits:
     def _holding(self, role: TProtocol | None, circuit: Circuit, far: PeerId) -> Generator[None]:
         """Count a circuit in place of an older one of the same peers. `role` is the protocol of an accepted stream."""
         if circuit.neighbour == far or not self._together(circuit.neighbour, far):
-            raise TransportError("the peers share no coalition")
+            raise TransportError("the peers have no coalition in common")
         key = (role, circuit.neighbour, far)
         if key in self._held:
             self._held.pop(key).end()

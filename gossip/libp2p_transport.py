@@ -158,7 +158,7 @@ class _SharedHost:
     def __init__(self, host: BasicHost, *, relays_files: bool) -> None:
         network = host.get_network()
         if not isinstance(network, MembersSwarm):
-            raise LocalProtocolError("a host without a swarm of members")
+            raise LocalProtocolError("the host's network is not a MembersSwarm")
         self.host, self.swarm = host, network
         self.transports: list[Libp2pTransport] = []
         self.guests = Libp2pGuests(host, network)
@@ -374,7 +374,9 @@ class Libp2pTransport:
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         if via is not None and via not in self._contacts:
-            raise ConfigError(f"{via} is not a peer of this node, so it cannot relay a guest")
+            raise ConfigError(
+                f"{via} cannot relay the invitee's connection because it is not a peer of this node."
+            )
         relay = None if via is None else self._contacts[via].peer_id
         await self._shared.guests.receive(guest_key, handler, relay, task_status)
 
@@ -615,7 +617,9 @@ class Libp2pTransport:
             else:
                 return
         contact.fault, contact.turned_away = fault, 0
-        raise TransportError("; ".join(reasons) or "it has no address, and has not connected")
+        raise TransportError(
+            "; ".join(reasons) or "the peer has no address and has not connected to this node"
+        )
 
     async def _ask_on(self, contact: _Contact, stream: MuxedByteStream) -> None:
         asking = RequestStream(contact.peer.name, stream, self._bounds)

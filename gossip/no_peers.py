@@ -55,7 +55,7 @@ class NoPeers:
         *,
         task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,  # noqa: ARG002
     ) -> None:
-        raise ConfigError("this node runs without connections, so no newcomer can reach it")
+        raise ConfigError("This node is running without networking, so invitees cannot connect to it.")
 
     def connected(self) -> frozenset[PeerName]:
         return frozenset()

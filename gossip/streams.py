@@ -145,7 +145,7 @@ class RequestStream:
     async def request(self, payload: bytes, timeout_s: float) -> bytes:
         """Ask once. See `Transport.request`."""
         if len(payload) > self._bounds.frame_bytes:
-            raise RequestError(Reason.TOO_LARGE, self._peer, f"a request of {len(payload)} bytes")
+            raise RequestError(Reason.TOO_LARGE, self._peer, f"the request is {len(payload)} bytes")
         answer: Frame | None = None
         began = trio.current_time()
         with trio.move_on_after(max(0.0, timeout_s)) as deadline:
@@ -160,12 +160,12 @@ class RequestStream:
                 self._places.release()
         if deadline.cancelled_caught:
             self._note_timeout(began)
-            raise RequestError(Reason.TIMEOUT, self._peer, f"no answer in {timeout_s:g} s")
+            raise RequestError(Reason.TIMEOUT, self._peer, f"no response within {timeout_s:g} s")
         if answer is None:
             raise RequestError(Reason.CLOSED, self._peer)
         if answer.kind is FrameKind.FAILURE:
             reason = _PEER_REASONS.get(answer.payload, Reason.FAILED)
-            raise RequestError(reason, self._peer, "said by the peer")
+            raise RequestError(reason, self._peer, "reported by the peer")
         return answer.payload
 
     async def _exchange(self, payload: bytes) -> Frame | None:
@@ -191,7 +191,7 @@ class RequestStream:
             self._silent_timeouts = 0
             for frame in reader.feed(data):
                 if frame.kind is FrameKind.REQUEST:
-                    raise DecodeError("a request on a stream that we opened")
+                    raise DecodeError("received a request on an outbound stream")
                 # An unknown id belongs to a request that was given up. Its answer is late, which is not an error.
                 pending = self._pending.get(frame.request_id)
                 if pending is not None:
@@ -239,7 +239,7 @@ class AnswerStream:
         while data := await self._stream.read():
             for frame in reader.feed(data):
                 if frame.kind is not FrameKind.REQUEST:
-                    raise DecodeError("an answer on a stream that the peer opened")
+                    raise DecodeError("received a response on an inbound stream")
                 if self._waits:
                     while self._working + self._outbox.backlog >= self._bounds.in_flight:
                         await self._outbox.written.park()
@@ -251,7 +251,7 @@ class AnswerStream:
                 elif backlog < REFUSALS_WAITING_MAX:
                     self._outbox.put(_failure(frame.request_id, Reason.BUSY))
                 else:
-                    raise TransportError("the peer asks and does not read")
+                    raise TransportError("the peer keeps sending requests without reading the responses")
 
     async def _answer(self, request: Frame) -> None:
         answer: bytes | None = None
@@ -265,7 +265,7 @@ class AnswerStream:
         if answer is None:
             frame = _failure(request.request_id, Reason.FAILED)
         elif len(answer) > self._bounds.frame_bytes:
-            detail = f"the answer has {len(answer)} bytes; not sent"
+            detail = f"the response was not sent because it is too large ({len(answer)} bytes)"
             _log.error("answer_too_large", extra={"peer": self._peer, "detail": detail})
             frame = _failure(request.request_id, Reason.TOO_LARGE)
         else:

@@ -116,18 +116,19 @@ class Peer:
         try:
             msgspec.convert(self.name, SpiffeId)
         except msgspec.ValidationError as exc:
-            raise ConfigError(f"peer name {self.name!r} is not a SPIFFE id in lower case") from exc
+            raise ConfigError(f"The peer name {self.name!r} must be a lowercase SPIFFE ID.") from exc
         if len(self.transport_key) != TRANSPORT_KEY_BYTES:
             raise ConfigError(
-                f"transport key of {self.name} has {len(self.transport_key)} bytes, not {TRANSPORT_KEY_BYTES}"
+                f"The transport key for {self.name} must be {TRANSPORT_KEY_BYTES} bytes, got"
+                f" {len(self.transport_key)}."
             )
         if len(self.addresses) > ADDRESSES_MAX:
             raise ConfigError(
-                f"{self.name} has {len(self.addresses)} addresses; at most {ADDRESSES_MAX} are allowed"
+                f"{self.name} has {len(self.addresses)} addresses, but the limit is {ADDRESSES_MAX}."
             )
         for address in self.addresses:
             if parse_address(address)[2] == 0:
-                raise ConfigError(f"address {address!r} of {self.name} has port 0")
+                raise ConfigError(f"The address {address!r} for {self.name} cannot use port 0.")
 
 
 @dataclass(frozen=True)
@@ -144,9 +145,9 @@ class Bounds:
 
     def __post_init__(self) -> None:
         if not 1 <= self.frame_bytes <= FRAME_BYTES_MAX:
-            raise ConfigError(f"frame_bytes is {self.frame_bytes}; allowed are 1 to {FRAME_BYTES_MAX}")
+            raise ConfigError(f"frame_bytes must be between 1 and {FRAME_BYTES_MAX}, got {self.frame_bytes}.")
         if not 1 <= self.in_flight <= IN_FLIGHT_MAX:
-            raise ConfigError(f"in_flight is {self.in_flight}; allowed are 1 to {IN_FLIGHT_MAX}")
+            raise ConfigError(f"in_flight must be between 1 and {IN_FLIGHT_MAX}, got {self.in_flight}.")
 
 
 @dataclass(frozen=True)
@@ -270,13 +271,13 @@ async def no_files(peer: PeerName, payload: bytes) -> bytes:
 def check_peers(peers: Sequence[Peer], own_key: bytes) -> dict[PeerName, Peer]:
     """The peers by name. Raises `ConfigError` as `Transport.set_peers` does."""
     if len(peers) > PEERS_MAX:
-        raise ConfigError(f"{len(peers)} peers; at most {PEERS_MAX} are allowed")
+        raise ConfigError(f"There are {len(peers)} peers, but the limit is {PEERS_MAX}.")
     by_name = {peer.name: peer for peer in peers}
     if len(by_name) != len(peers):
-        raise ConfigError("a peer's name occurs twice")
+        raise ConfigError("Two peers have the same name.")
     keys = {peer.transport_key for peer in peers}
     if len(keys) != len(peers):
-        raise ConfigError("a transport key occurs twice: two nodes with one key are one node to every peer")
+        raise ConfigError("Two peers have the same transport key, so other nodes cannot tell them apart.")
     if own_key in keys:
-        raise ConfigError("our own transport key is among the peers")
+        raise ConfigError("A peer has the same transport key as this node.")
     return by_name

@@ -18,6 +18,7 @@ from comity.attestation.authority.signing import SigningKey, key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.machines.holdings import Admission
 from comity.node.clearance.clearing import may_roll_back_to
+from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.covered_asset_notes import CoveredAssetsKeeper, reach_of
@@ -100,8 +101,8 @@ def read_home_contents(home: Home) -> HomeContents:
     home, config = Home(home.path), read_config(home.config)
     if not home.places():
         raise ConfigError(
-            f"{home.path} belongs to no coalition yet: found one with `comity coalition new`, or join one with"
-            " `comity coalition join FILE`"
+            f"The node in {home.path} is not in a coalition yet. Create one with `comity coalition new`, or"
+            " join one with `comity coalition join FILE`."
         )
     joined = memberships(home) if home.has_several else []
     first = HomeContents(
@@ -192,10 +193,10 @@ def open_cores(
     if not any(part.home in cores and not part.is_past for part in houses):
         # If all certificates have ended, the clock may be wrong. Then nothing must be written.
         home, error = next(
-            iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it has failed")))
+            iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it failed earlier")))
         )
         kind = StoreError if isinstance(error, StoreError) else ConfigError
-        raise kind(f"coalition {reach_of(home).name}: {problem_in(error)}") from error
+        raise kind(f"Cannot open the coalition {reach_of(home).name}: {problem_in(error)}") from error
     for home_contents in houses:
         if isinstance(errors.get(home_contents.home), CertificateEndedError):
             attempt(replace(home_contents, may_have_ended=True))
@@ -206,7 +207,9 @@ def open_cores(
 def problem_in(error: BaseException) -> str:
     """Say why a coalition is out. The text of a defect may have data, so only its type is named."""
     return (
-        str(error) if isinstance(error, ComityError) else f"the node failed in it with {type(error).__name__}"
+        str(error)
+        if isinstance(error, ComityError)
+        else f"the node encountered an unexpected {type(error).__name__}"
     )
 
 
@@ -266,7 +269,7 @@ def build_core(
     signer = SigningKey.from_seed(house.node_seed)
     coalition = file.coalition
     if coalition is None or not file.epochs:
-        raise ConfigError(f"{house.home.coalition}: the coalition is not founded yet")
+        raise ConfigError(f"{house.home.coalition}: the coalition has not been created yet.")
     epochs = _epochs(file, store.of_kind("epoch", coalition=coalition))
     certificates = [
         *file.of_kind("node_certificate"),
@@ -278,8 +281,9 @@ def build_core(
         certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
     if certificate is None:
         raise ConfigError(
-            f"no certificate for {config.node} and the key in {house.home.key(NODE_KEY)}:"
-            " `comity coalition sign FILE` makes one, `comity coalition join FILE` brings it here"
+            f"There is no certificate for {config.node} that matches the key in {house.home.key(NODE_KEY)}."
+            " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
+            " FILE`."
         )
     if not house.is_past:
         try:
@@ -299,14 +303,16 @@ def build_core(
     try:
         core = _HomeCore(metrics or Metrics(), identity, store, clock, ENGINES, epochs, catches_up=True)
     except VerificationError as exc:
-        raise ConfigError(f"{house.home.coalition} does not verify: {exc}") from exc
+        raise ConfigError(f"{house.home.coalition} failed verification: {exc}") from exc
     core.was_set_back, core.renewing = has_stopped, renew_command(house.home)
     admission = core.admit(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:
-        raise ConfigError(f"{house.home.coalition} does not verify: {admission.rejected[0][1]}")
+        raise ConfigError(f"{house.home.coalition} failed verification: {admission.rejected[0][1]}")
     chain = core.holdings.epochs.values()
     if not any(config.member in epoch.members for epoch in chain):
-        raise ConfigError(f"{config.member} is no member of epoch {core.holdings.epoch.number}")
+        raise ConfigError(
+            f"{config.member} is not a member of the coalition as of epoch {core.holdings.epoch.number}."
+        )
     if config.member not in core.holdings.epoch.members:
         # The node still shows what it has, and exports bundles.
         log.warning("member_left", member=config.member, epoch=core.holdings.epoch.number, name=core.name)
@@ -345,7 +351,7 @@ def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:
     if has_stopped and not own.origin and not house.is_past:
         # The first record of a log would need a signature.
         refusal = set_back(renew_command(house.home))
-        raise ConfigError(f"{refusal.message}; {refusal.hint}")
+        raise ConfigError(join_sentences(refusal.message, refusal.hint))
     return has_stopped
 
 
@@ -393,8 +399,8 @@ def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[Signed
         held = known.setdefault(record.header.number, record)
         if held.id != record.id:
             raise ConfigError(
-                f"the store knows another epoch {record.header.number} than the coalition file: one of the two"
-                " is of another coalition, or was tampered with"
+                f"The store and the coalition file have different records for epoch {record.header.number}."
+                " One of them belongs to a different coalition or was tampered with."
             )
     chain: list[SignedRecord] = []
     while len(chain) in known:
@@ -408,14 +414,14 @@ def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecor
     if not body.not_before <= now < body.not_after:
         kind = CertificateEndedError if now >= body.not_after else ConfigError
         raise kind(
-            f"it is {date_of(now)} by this machine's clock, and this node's certificate holds from"
-            f" {date_of(body.not_before)} to {date_of(body.not_after)}: set the clock, or renew the certificate"
-            " with `comity renew`"
+            f"This node's certificate is valid from {date_of(body.not_before)} to {date_of(body.not_after)},"
+            f" but the system time is {date_of(now)}. Correct the clock, or renew the certificate with"
+            " `comity renew`."
         )
     # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
     started = epoch_of(epochs[0]).started
     if now < started - ASK_AHEAD_S:
         raise ConfigError(
-            f"it is {date_of(now)} by this machine's clock, before epoch 0 was signed ({date_of(started)}):"
-            " set the clock"
+            f"The system time, {date_of(now)}, is earlier than the coalition's creation time,"
+            f" {date_of(started)}. Correct the clock."
         )

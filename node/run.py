@@ -120,7 +120,7 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
 def sqlite_store(readiness: Readiness, path: Path) -> Store:
     def upgrading(percent: int) -> None:
         log.info("store_upgrading", store=str(path), percent=percent)
-        readiness.still_starting(f"upgrading {path.name}: {percent} %")
+        readiness.still_starting(f"upgrading {path.name}: {percent}%")
 
     return Store(path, upgrading=upgrading)
 
@@ -200,7 +200,7 @@ async def _run(
             # This comes before `ready`: from then on, somebody may end the node.
             ended = cast("trio.Event", await signals.start(ended_by_signal)) if stop is None else stop
             ready(report := node.ready())
-            readiness.ready(f"{report.node} serves epoch {report.epoch}")
+            readiness.ready(f"{report.node} is running on epoch {report.epoch}")
             signals.start_soon(readiness.watch)
         await node.facts.until_idle(idle_s, ended)
         readiness.stopping()

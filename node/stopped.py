@@ -46,7 +46,7 @@ def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, 
 
         def open_one(contents: HomeContents) -> CoalitionCore:
             if paths[contents.home] not in stores:
-                raise ConfigError(f"there is no store {paths[contents.home]}")
+                raise ConfigError(f"The store {paths[contents.home]} does not exist.")
             for_command = replace(contents, is_for_command=True, may_have_ended=True)
             return open_core(stores.__getitem__, SystemClock(), Metrics(), for_command)
 
@@ -70,10 +70,10 @@ def prune_stopped(home: Home, store: PrunedStore, planned: Plan) -> bool:
     with stopped_node(home, store.held) as cores:
         core = cores.get(home)
         if core is None or core.is_set_back:
-            problem = why_cannot_sign(core) if core is not None else "it cannot open the coalition"
+            problem = why_cannot_sign(core) if core is not None else "the coalition cannot be opened"
             raise ConfigError(
-                f"nothing was removed, because the node cannot sign a record of it: {problem}. Run"
-                " `comity node doctor`"
+                "Nothing was removed, because the node cannot sign a record of the pruning:"
+                f" {problem.removesuffix('.')}. Run `comity node doctor`."
             )
         sign = partial(write_control, core.store, core.identity.author, core.clock.now(), "pruned")
         # A key that has no log here has never had a certificate in the coalition, so it signs no report there either.

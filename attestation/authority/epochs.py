@@ -136,9 +136,13 @@ def verify_genesis(record: SignedRecord) -> EpochState:
     """
     body = _epoch_body(record)
     if record.header.coalition is not None or record.header.number != 0 or body.previous is not None:
-        raise VerificationError("epoch_wrong", "a genesis has number 0 and no predecessor", record.id)
+        raise VerificationError(
+            "epoch_wrong", "the genesis epoch must have number 0 and no predecessor", record.id
+        )
     if body.certificate != "unanimous":
-        raise VerificationError("epoch_wrong", "a genesis is signed by all of its members", record.id)
+        raise VerificationError(
+            "epoch_wrong", "the genesis epoch must be signed by all of its members", record.id
+        )
     verified = verify_epoch(record, _organization_keys_by_id(body.members))
     _require_author(record, body.members)
     _require_none_missing(record, signatures_missing(record, body.members))
@@ -165,7 +169,9 @@ def verify_successor(
     _require_no_needless_signature(record, current.body.members, verified.body.members)
     chosen_by = commits_of(current, record.id, commits) if current.has_ballots else ()
     if current.has_ballots and not chosen_by:
-        raise VerificationError("epoch_uncommitted", "no ballot of the members has chosen it", record.id)
+        raise VerificationError(
+            "epoch_uncommitted", "the epoch was not approved in a member ballot", record.id
+        )
     return _epoch_state(verified, current.coalition, chosen_by, current)
 
 
@@ -180,16 +186,18 @@ def verify_proposed(current: EpochState, record: SignedRecord) -> VerifiedRecord
     """
     body = _epoch_body(record)
     if record.header.coalition != current.coalition:
-        raise VerificationError("epoch_foreign", "an epoch of another coalition", record.id)
+        raise VerificationError("epoch_foreign", "the epoch belongs to a different coalition", record.id)
     if record.header.number != current.number + 1 or body.previous != current.id:
-        raise VerificationError("epoch_wrong", f"not the successor of epoch {current.number}", record.id)
-    if body.certificate != certificate_after(current):
-        manner = "chosen in a ballot" if current.has_ballots else "signed by all members"
         raise VerificationError(
-            "epoch_wrong", f"the successor of epoch {current.number} is {manner}", record.id
+            "epoch_wrong", f"the epoch is not the successor of epoch {current.number}", record.id
+        )
+    if body.certificate != certificate_after(current):
+        manner = "approved in a ballot" if current.has_ballots else "signed by all members"
+        raise VerificationError(
+            "epoch_wrong", f"the successor of epoch {current.number} must be {manner}", record.id
         )
     if body.started < current.body.started:
-        raise VerificationError("epoch_wrong", "starts before its predecessor", record.id)
+        raise VerificationError("epoch_wrong", "the epoch starts before its predecessor", record.id)
     verified = verify_epoch(
         record, {**_organization_keys_by_id(current.body.members), **_organization_keys_by_id(body.members)}
     )
@@ -280,7 +288,7 @@ def chain(records: tuple[SignedRecord, ...], commits: Iterable[SignedRecord] = (
         VerificationError, DecodeError: as `verify_genesis` and `verify_successor`.
     """
     if not records:
-        raise VerificationError("epoch_missing", "an epoch chain begins with a genesis")
+        raise VerificationError("epoch_missing", "an epoch chain must start with a genesis epoch")
     by_epoch: dict[bytes, list[SignedRecord]] = {}
     for commit in commits:
         for subject in commit.header.subject:
@@ -302,7 +310,7 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
     members = body.members
     ids = [member.id for member in members]
     if ids != sorted(set(ids)):
-        return "epoch_wrong", "members are not sorted and unique"
+        return "epoch_wrong", "members must be sorted and unique"
     seen: set[bytes] = set()
     domains: set[str] = set()
     for member in members:
@@ -311,36 +319,42 @@ def epoch_problem(body: Epoch) -> tuple[str, str] | None:
             if problem is not None:
                 return "key_inadmissible", f"{member.id}: {problem}"
             if key.suite not in body.suites:
-                return "key_inadmissible", f"{member.id}: the epoch does not accept {key.suite}"
+                return (
+                    "key_inadmissible",
+                    f"{member.id}: the epoch does not allow the signature suite {key.suite}",
+                )
             if key_id(key) in seen:
-                return "key_duplicate", f"{member.id} has a key that stands for another, too"
+                return "key_duplicate", f"a key of {member.id} is listed more than once"
             seen.add(key_id(key))
         for domain in member.namespaces:
             if domain in domains:
-                return "epoch_wrong", f"the namespace {domain} has two writers"
+                return "epoch_wrong", f"the namespace {domain} is assigned to two members"
             domains.add(domain)
     if not set(body.suites) <= SUITES:
-        return "suite_unknown", f"of the suites {', '.join(body.suites)} not all are known here"
+        return (
+            "suite_unknown",
+            f"one or more of these signature suites are not supported: {', '.join(body.suites)}",
+        )
     if body.quorum and not quorum_of(len(members)) <= body.quorum <= len(members):
-        return "quorum_low", f"a quorum of {body.quorum} of {len(members)}"
+        return "quorum_low", f"invalid quorum of {body.quorum} for {len(members)} members"
     if body.council:
-        return "epoch_wrong", "councils are not accepted in this version"
+        return "epoch_wrong", "councils are not supported in this version of Comity"
     if not set(body.publishers) <= set(ids):
-        return "epoch_wrong", "a publisher of reference values is no member"
+        return "epoch_wrong", "every publisher of reference values must be a member"
     return _ballot_keys_problem(body, seen) if body.ballot_keys else None
 
 
 def _ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | None:
     """Each member needs an admissible key for ballots that is unique, also among the organizations' keys (`others`)."""
     if len(body.ballot_keys) != len(body.members) or BALLOT_KEYS not in body.critical:
-        return "epoch_wrong", "not every member has a key for ballots, or the field is not critical"
+        return "epoch_wrong", "every member must have a ballot key, and the field must be marked critical"
     for key in body.ballot_keys:
         problem = holder_key_problem(key)
         if problem is not None or key.suite not in body.suites:
-            return "key_inadmissible", f"a key for ballots: {problem or f'{key.suite} is not accepted'}"
+            return "key_inadmissible", f"invalid ballot key: {problem or f'{key.suite} is not allowed'}"
     ids = {key_id(key) for key in body.ballot_keys}
     if len(ids) != len(body.ballot_keys) or ids & others:
-        return "key_duplicate", "a key for ballots stands for another member, or is an organization's own"
+        return "key_duplicate", "a ballot key is shared by two members or is also an organization key"
     return None
 
 
@@ -363,12 +377,14 @@ def _require_author(record: SignedRecord, members: tuple[Member, ...]) -> None:
     header = record.header
     keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
     if header.authority is not None or header.key not in keys & {s.key for s in record.signatures}:
-        raise VerificationError("author_wrong", f"{header.member} has not signed as its author", record.id)
+        raise VerificationError(
+            "author_wrong", f"the author, {header.member}, has not signed the epoch", record.id
+        )
 
 
 def _require_none_missing(record: SignedRecord, missing: tuple[str, ...]) -> None:
     if missing:
-        raise VerificationError("epoch_unsigned", f"not signed by {', '.join(missing)}", record.id)
+        raise VerificationError("epoch_unsigned", f"missing signatures from {', '.join(missing)}", record.id)
 
 
 def _require_no_needless_signature(
@@ -376,7 +392,7 @@ def _require_no_needless_signature(
 ) -> None:
     """Require that every signature is needed, so that every byte of a certificate is checked."""
     if _needless_signing_key(record, old, new) is not None:
-        raise VerificationError("epoch_wrong", "carries a signature that nobody needs", record.id)
+        raise VerificationError("epoch_wrong", "the epoch has an unnecessary signature", record.id)
 
 
 def _needless_signing_key(

@@ -61,15 +61,15 @@ def key_problem(key: PublicKey) -> str | None:
     key is a compressed point of the curve, so that each key has one encoding and one id.
     """
     if key.suite not in SUITES:
-        return f"the suite {key.suite!r} is not known here"
+        return f"unsupported signature suite {key.suite!r}"
     if key.suite == P256:
         if len(key.value) != _P256_KEY_BYTES:
-            return f"a P-256 key has {_P256_KEY_BYTES} bytes, not {len(key.value)}"
-        return None if _p256_key(key.value) is not None else "the key is not a compressed point of P-256"
+            return f"a P-256 key must be {_P256_KEY_BYTES} bytes, got {len(key.value)}"
+        return None if _p256_key(key.value) is not None else "the key is not a compressed P-256 point"
     if len(key.value) != _ED25519_KEY_BYTES:
-        return f"an Ed25519 key has {_ED25519_KEY_BYTES} bytes, not {len(key.value)}"
+        return f"an Ed25519 key must be {_ED25519_KEY_BYTES} bytes, got {len(key.value)}"
     if not nacl.bindings.crypto_core_ed25519_is_valid_point(key.value):
-        return "the key is not a canonical point of the prime-order group"
+        return "the key is not a canonical point in the prime-order group"
     return None
 
 
@@ -80,7 +80,7 @@ def holder_key_problem(key: PublicKey) -> str | None:
     knows that it cannot follow, and never disagrees with the others about a credential.
     """
     if key.suite == P256:
-        return "only an organization's own key can be a P-256 key; this one has to be an Ed25519 key"
+        return "this key must be an Ed25519 key, because P-256 is supported only for organization keys"
     return key_problem(key)
 
 
@@ -150,7 +150,7 @@ class SigningKey:
 
     def __init__(self, seed: bytes) -> None:
         if len(seed) != _ED25519_KEY_BYTES:
-            raise ConfigError(f"an Ed25519 seed has {_ED25519_KEY_BYTES} bytes, not {len(seed)}")
+            raise ConfigError(f"An Ed25519 seed must be {_ED25519_KEY_BYTES} bytes, got {len(seed)}.")
         public, self._secret = nacl.bindings.crypto_sign_seed_keypair(seed)
         self._public = PublicKey(suite=ED25519, value=public)
         self._key_id = key_id(self._public)
@@ -210,6 +210,8 @@ def merge_signatures(left: SignedRecord, right: SignedRecord) -> SignedRecord:
         VerificationError: the two are not copies of one record.
     """
     if left.id != right.id:
-        raise VerificationError("record_foreign", "two different records have no common signatures", right.id)
+        raise VerificationError(
+            "record_foreign", "cannot merge signatures from two different records", right.id
+        )
     both = {s.key: s for s in (*left.signatures, *right.signatures)}
     return assemble(left.header_bytes, left.body_bytes, tuple(both[key] for key in sorted(both)))

@@ -142,15 +142,19 @@ def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bo
     header = record.header
     allowed_roles = _ROLES[record.kind.signer]
     if len(record.signatures) != 1:
-        raise VerificationError("signatures_many", f"{len(record.signatures)} where one is due", record.id)
+        raise VerificationError(
+            "signatures_many", f"expected exactly one signature, got {len(record.signatures)}", record.id
+        )
     signature = record.signatures[0]
     if signature.key != header.key:
-        raise VerificationError("author_wrong", "the signature's key is not the author's", record.id)
+        raise VerificationError("author_wrong", "the record was not signed with its author's key", record.id)
     author_key = directory.find(header) or _certified_ballot_key(record, directory)
     if author_key is None:
-        raise VerificationError("key_unknown", f"{header.member} answers for no such key", record.id)
+        raise VerificationError(
+            "key_unknown", f"the signing key is not a known key of {header.member}", record.id
+        )
     if author_key.role not in allowed_roles:
-        detail = f"{with_article(author_key.role)} key signs no record of kind {header.kind}"
+        detail = f"{with_article(author_key.role)} key is not allowed to sign {header.kind} records"
         raise VerificationError("author_wrong", detail, record.id)
     if not verified_before:
         _require_signature(record, signature, author_key.key)
@@ -178,11 +182,13 @@ def verify_epoch(record: SignedRecord, keys: dict[bytes, PublicKey]) -> Verified
     for signature in record.signatures:
         key = keys.get(signature.key)
         if key is None:
-            raise VerificationError("key_unknown", "a signature by a key of no member", record.id)
+            raise VerificationError(
+                "key_unknown", "the epoch was signed with a key that does not belong to any member", record.id
+            )
         _require_signature(record, signature, key)
     body = decode_body(record)
     if not isinstance(body, Epoch):
-        raise VerificationError("author_wrong", "not an epoch", record.id)
+        raise VerificationError("author_wrong", "not an epoch record", record.id)
     return VerifiedRecord(record=record, body=body, role="members", root_key=record.header.key)
 
 
@@ -213,17 +219,19 @@ def _certified_ballot_key(record: SignedRecord, directory: KeyDirectory) -> Know
 def _require_signature(record: SignedRecord, signature: Signature, key: PublicKey) -> None:
     if signature.suite != key.suite:
         raise VerificationError(
-            "signature_wrong", "the signature is of another suite than its key", record.id
+            "signature_wrong", "the signature and its key use different signature suites", record.id
         )
     message = pre_authentication_encoding(PAYLOAD_TYPE, record.header_bytes)
     if not verify_signature(key, message, signature.value):
-        raise VerificationError("signature_wrong", f"by {record.header.member}", record.id)
+        raise VerificationError(
+            "signature_wrong", f"invalid signature from {record.header.member}", record.id
+        )
 
 
 def _require_valid_name_and_key(record: SignedRecord, body: Form) -> None:
     """Reject a misnamed owner policy, and a certificate or credential for another member or an inadmissible key."""
     if isinstance(body, OwnerPolicy) and record.header.name != OWNER_POLICY_NAME:
-        detail = f"an owner policy is called {OWNER_POLICY_NAME}, not {record.header.name!r}"
+        detail = f"an owner policy must be named {OWNER_POLICY_NAME}, got {record.header.name!r}"
         raise VerificationError("name_wrong", detail, record.id)
     if isinstance(body, NodeCertificate):
         holder, key = body.node, body.key
@@ -232,7 +240,11 @@ def _require_valid_name_and_key(record: SignedRecord, body: Form) -> None:
     else:
         return
     if member_of(holder) != record.header.member:
-        raise VerificationError("author_wrong", f"{record.header.member} speaks for {holder}", record.id)
+        raise VerificationError(
+            "author_wrong",
+            f"{record.header.member} cannot certify {holder}, which belongs to another member",
+            record.id,
+        )
     problem = holder_key_problem(key)
     if problem is not None:
         raise VerificationError("key_inadmissible", problem, record.id)
@@ -253,14 +265,19 @@ def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDire
         pair = records_in_proof(proof)
         for exhibit in pair:
             if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
-                raise VerificationError("proof_wrong", f"{proof.rule} is shown by two records of kind {kind}")
+                raise VerificationError(
+                    "proof_wrong",
+                    f"a proof of {proof.rule} requires two {kind} records from the same coalition",
+                )
         one, other = (verify(exhibit, directory) for exhibit in pair)
     except (VerificationError, DecodeError) as exc:
         raise VerificationError("proof_wrong", str(exc), record.id) from exc
     if not contradict(one, other):
-        raise VerificationError("proof_wrong", f"the two records are not {proof.rule}", record.id)
+        raise VerificationError("proof_wrong", f"the two records do not prove {proof.rule}", record.id)
     if record.header.subject != tuple(sorted((one.id, other.id))):
-        raise VerificationError("proof_wrong", "its subject is not the two records", record.id)
+        raise VerificationError(
+            "proof_wrong", "the proof's subjects must be exactly its two records", record.id
+        )
 
 
 def _authorities_in_proof(record: SignedRecord) -> tuple[bytes, ...]:

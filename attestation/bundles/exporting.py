@@ -43,7 +43,7 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     """
     records, missing = with_dependencies(targets, holdings.get)
     if missing:
-        raise VerificationError("record_missing", "a target depends on it", missing[0])
+        raise VerificationError("record_missing", "a record that a target depends on is missing", missing[0])
     voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
     bodies = governing_bodies(
         {epoch_id: epoch.body for epoch_id, epoch in holdings.epochs.items()}, voted_epochs
@@ -52,11 +52,13 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     for kind, digest in sorted(bodies):
         record = holdings.with_body(kind, digest)
         if record is None:
-            raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]}")
+            raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]} is missing")
         governing.append(record.id)
     governing_records, missing = with_dependencies(governing, holdings.get)
     if missing:
-        raise VerificationError("record_missing", "a governing record depends on it", missing[0])
+        raise VerificationError(
+            "record_missing", "a record that a policy or taxonomy depends on is missing", missing[0]
+        )
     return records | governing_records
 
 

@@ -280,8 +280,8 @@ def _late_permit_notes(records: Iterable[AnyRecord], epochs: _Epochs) -> Iterato
     for after, times in sorted(late.items()):
         drafted = date_of(numbered[after].body.started)
         yield (
-            f"permits of epoch {after - 1} from after epoch {after} was drafted ({drafted}): {len(times)},"
-            f" the last of {date_of(max(times))}"
+            f"permits issued under epoch {after - 1} after epoch {after} was drafted ({drafted}):"
+            f" {len(times)}, most recently on {date_of(max(times))}"
         )
 
 
@@ -289,14 +289,21 @@ def _pinned_epochs(bundle: Bundle, roots: Roots) -> _Epochs:
     """The epochs of the bundle, by id. Their chain must contain the epoch that the roots pin."""
     if bundle.epochs[0].id != bundle.coalition or bundle.coalition != roots.coalition:
         raise VerificationError(
-            "roots_other", "the bundle is of another coalition than the roots", bundle.coalition
+            "roots_other", "the bundle and the roots file belong to different coalitions", bundle.coalition
         )
     states = _epoch_chain(bundle)
     if roots.epoch_number >= len(states):
-        detail = f"the bundle ends at epoch {states[-1].number}, the roots pin epoch {roots.epoch_number}"
+        detail = (
+            f"the bundle ends at epoch {states[-1].number}, but the roots file pins epoch"
+            f" {roots.epoch_number}"
+        )
         raise VerificationError("pin_not_reached", detail, states[-1].id)
     if states[roots.epoch_number].id != roots.epoch:
-        raise VerificationError("pin_missed", "the chain does not pass through the pin", states[-1].id)
+        raise VerificationError(
+            "pin_missed",
+            "the bundle's epoch chain does not include the epoch pinned in the roots file",
+            states[-1].id,
+        )
     return {state.id: state for state in states}
 
 
@@ -321,7 +328,9 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
         raise VerificationError("record_unreadable", str(problem), record.id)
     if admission.parked:
         waiting = min(record.id for record in admission.parked)
-        raise VerificationError("authority_missing", "nobody vouches for its key", waiting)
+        raise VerificationError(
+            "authority_missing", "no certificate or credential covers the signing key", waiting
+        )
     return holdings
 
 
@@ -332,9 +341,11 @@ def _closure(bundle: Bundle, holdings: Holdings, epochs: _Epochs) -> _Records:
     records |= {commit.id: commit for commit in map(holdings.peek, commit_ids) if commit is not None}
     for record in bundle.records:
         if record.id not in records:
-            raise VerificationError("record_foreign", "no target depends on it", record.id)
+            raise VerificationError(
+                "record_foreign", "the bundle contains a record that no target depends on", record.id
+            )
     if any(vote.body.epoch not in epochs for vote in only(Vote, records.values())):
-        raise VerificationError("epoch_missing", "a vote names an epoch that is not in the chain")
+        raise VerificationError("epoch_missing", "a vote refers to an epoch that is not in the chain")
     return records
 
 
@@ -414,9 +425,13 @@ def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certifi
             intent = records[body.intent]
             ask = records[body.ask]
             if epoch is None or not is_a(intent, Intent) or not is_a(ask, Ask):
-                raise VerificationError("permit_wrong", "names no intent, ask or epoch", record.id)
+                raise VerificationError(
+                    "permit_wrong",
+                    "the decision does not refer to a valid intent, vote request, and epoch",
+                    record.id,
+                )
             if ask.body.intent != intent.id or ask.body.t != body.t or ask.member != intent.member:
-                raise VerificationError("ask_mixed", "the ask is not about the intent", record.id)
+                raise VerificationError("ask_mixed", "the vote request does not match the intent", record.id)
             if is_a(record, Permit):
                 _raise_problem(certificates.problem(record, intent, records, epoch), record)
             else:
@@ -424,11 +439,19 @@ def _check_record(record: AnyRecord, records: _Records, epochs: _Epochs, certifi
         case Start():
             permit = records[body.permit]
             if not isinstance(permit.body, Permit) or permit.member != record.member:
-                raise VerificationError("start_foreign", "under a permit of another", record.id)
+                raise VerificationError(
+                    "start_foreign",
+                    "the step did not start under a permit issued to its own organization",
+                    record.id,
+                )
             if permit.body.intent != body.intent:
-                raise VerificationError("start_foreign", "under a permit of another intent", record.id)
+                raise VerificationError(
+                    "start_foreign", "the step started under a permit for a different intent", record.id
+                )
             if record.header.at >= permit.body.expires:
-                raise VerificationError("permit_expired", "started after the permit's end", record.id)
+                raise VerificationError(
+                    "permit_expired", "the step started after its permit expired", record.id
+                )
         case Actuation():
             _check_actuation(record.as_a(Actuation), records, epochs, certificates)
         case _:
@@ -444,7 +467,7 @@ def _check_actuation(
     for input_id in body.inputs:
         version = records[input_id]
         if not isinstance(version.body, Actuation) or version.header.outcome != "promoted":
-            raise VerificationError("input_not_promoted", "names an input that is none", record.id)
+            raise VerificationError("input_not_promoted", "an input is not a committed version", record.id)
 
 
 def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
@@ -453,7 +476,11 @@ def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
     for record_id in sorted(must_be_valid):
         slot = slot_of(records[record_id])
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
-            raise VerificationError("slot_twice", f"as record {slots[slot].hex()[:16]}", record_id)
+            raise VerificationError(
+                "slot_twice",
+                f"record {slots[slot].hex()[:16]} already claims the same asset, partition, and generation",
+                record_id,
+            )
 
 
 def _rejudge(
@@ -472,15 +499,17 @@ def _rejudge(
     judged: _JudgedCases = {}
     votes = only(Vote, map(records.get, sorted(must_be_valid)))
     for count, vote in enumerate(votes):
-        progress("judging votes again", count, len(votes))
+        progress("re-evaluating votes", count, len(votes))
         engine = vote.body.engine
         if engine not in engines:
-            return count, "judged by an engine that is not known here"
+            return count, "a vote was evaluated by an engine that this version of Comity does not recognize"
         governance = compiled.get((vote.body.epoch, engine))
         if governance is None:
             governance = holdings.governance_at(epochs[vote.body.epoch], (engine, engines[engine]))
             if governance is None:
-                raise VerificationError("record_missing", "taxonomy or policy of its epoch", vote.id)
+                raise VerificationError(
+                    "record_missing", "a taxonomy or policy of the vote's epoch is missing", vote.id
+                )
             compiled[vote.body.epoch, engine] = governance
         _rejudge_vote(vote, records, governance, judged)
     return len(votes), ""
@@ -527,7 +556,9 @@ def _rejudge_vote(
     """Judge the case of a vote again, and raise a `VerificationError` unless the vote states that judgement."""
     body = vote.body
     if not isinstance(records[body.intent].body, Intent) or not isinstance(records[body.ask].body, Ask):
-        raise VerificationError("vote_wrong", "it names no intent, or no ask", vote.id)
+        raise VerificationError(
+            "vote_wrong", "the vote does not refer to a valid intent and vote request", vote.id
+        )
     key = (body.intent, body.ask, body.epoch, body.engine, body.adverse)
     if key not in judged:
         case = case_of(vote, records, governance)
@@ -542,7 +573,9 @@ def _rejudge_vote(
     differs = differences(case, judgement, vote)
     if differs:
         raise VerificationError(
-            "judgement_differs", f"in {', '.join(differs)} of {vote.member}'s vote", vote.id
+            "judgement_differs",
+            f"re-evaluating the vote of {vote.member} gave a different result for: {', '.join(differs)}",
+            vote.id,
         )
 
 

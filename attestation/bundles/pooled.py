@@ -64,14 +64,14 @@ class _Records:
         self.bundle = decode_bundle(data)
         self._by_id = {record.id: record for record in (*self.bundle.epochs, *self.bundle.records)}
         questions = self.targets(Question)
-        _require(len(questions) == 1, "a proof has one question")
+        _require(len(questions) == 1, "a proof must contain exactly one pooled query")
         self.question = questions[0]
 
     def get(self, record_id: bytes | None, form: type[B]) -> DecodedRecord[B]:
         record = decoded(self._by_id.get(record_id or b""), form)
         if record is None:
             raise VerificationError(
-                "pooling_wrong", f"the proof lacks a record of kind {form.__name__.lower()}"
+                "pooling_wrong", f"the proof is missing a required {form.__name__.lower()} record"
             )
         return record
 
@@ -87,11 +87,11 @@ class _Records:
             for target in self.targets(Actuation)
             if (target.member, target.body.asset) == (member, asset)
         ]
-        _require(len(versions) == 1, f"the proof does not have exactly one version of {asset}")
+        _require(len(versions) == 1, f"the proof must contain exactly one version of {asset}")
         intent = self.get(versions[0].body.intent, Intent).body
         _require(versions[0].header.outcome == "promoted", f"{asset} was discarded")
-        _require(intent.code.digest == question.id, f"{asset} was permitted for another question")
-        _require(intent.purpose == question.body.purpose, f"{asset} was permitted for another purpose")
+        _require(intent.code.digest == question.id, f"{asset} was permitted for a different query")
+        _require(intent.purpose == question.body.purpose, f"{asset} was permitted for a different purpose")
         return versions[0], intent
 
     def offer(self, site: str) -> DecodedRecord[Offer]:
@@ -111,7 +111,7 @@ class _Records:
         in_force = (record for record in self.bundle.records if record.header.body.digest in epoch.policies)
         tables = (terms for record in in_force for terms in self.get(record.id, Policy).body.tables)
         named = [terms for terms in tables if terms_digest(terms) == self.question.body.terms]
-        _require(named, f"the terms of the question were not in force for {version.asset}")
+        _require(named, f"the query's table definition was not active when {version.asset} was permitted")
         return named[0]
 
 
@@ -128,29 +128,42 @@ def verify_proof(proof: Proof, roots: Roots, engines: Mapping[bytes, Edition]) -
     version, intent = records.version(question.member, POOLED)
     terms = records.terms_for(version.body)
     _require(
-        intent.credential == question.body.credential, "the answers were pooled under another credential"
+        intent.credential == question.body.credential,
+        "the site responses were pooled under a different credential",
     )
     _require(
-        question.member in (terms.askers or (question.member,)), f"the terms do not let {question.member} ask"
+        question.member in (terms.askers or (question.member,)),
+        f"the table definition does not allow queries from {question.member}",
     )
-    _require({*proof.answers, *proof.missing} <= {*question.body.sites}, "it names a site that was not asked")
-    _require(proof.answers.keys().isdisjoint(proof.missing), "a site is missing, and has answered")
+    _require(
+        {*proof.answers, *proof.missing} <= {*question.body.sites},
+        "the proof lists a site that was not queried",
+    )
+    _require(
+        proof.answers.keys().isdisjoint(proof.missing), "a site is listed as missing but also has a response"
+    )
     inputs = {records.version(site, ANSWERS)[0].id for site in proof.answers}
-    _require(inputs == set(version.body.inputs), "the pooled version was made from other answers")
+    _require(
+        inputs == set(version.body.inputs), "the pooled result was derived from different site responses"
+    )
     omitted = tuple(sorted(set(question.body.sites).difference(proof.answers, proof.missing)))
     _require(
         not (omitted and question.body.fixed_sites),
-        f"the proof omits {', '.join(omitted)}: every site that was asked must have an answer or be listed as missing",
+        f"the proof omits {', '.join(omitted)}: every queried site must have a response or be listed as"
+        " missing",
     )
     _require(
         inputs == set(records.find_permitted_inputs(version.body)),
-        "the result's permit covers other answers than the proof contains",
+        "the site responses in the proof differ from those covered by the result's permit",
     )
     answers = {site: _verified_answer(records, site, file) for site, file in proof.answers.items()}
     pooled = pool_answers(terms, answers, proof.missing)
     figures = FiguresFile(msgspec.json.encode(pooled), proof.salt)
     recorded = version.body.content.digest
-    _require(figures.digest == recorded, "the answers give other figures than the asker has recorded")
+    _require(
+        figures.digest == recorded,
+        "the site responses do not reproduce the aggregates that the requester recorded",
+    )
     if omitted:
         # An honest proof from 0.5 or earlier can omit sites, but so can a rewritten one. Neither is reported as exact.
         pooled = pool_answers(terms, answers, (*proof.missing, *omitted))
@@ -164,12 +177,18 @@ def _verified_answer(records: _Records, site: str, file: FiguresFile) -> Answer:
     _require(
         (offer.member, offer.body.terms) == (site, question.body.terms), f"{site} has not offered the table"
     )
-    _require(question.member in (offer.body.askers or (question.member,)), f"{site} has offered it to others")
-    _require(not file.is_sealed, f"the answer of {site} is sealed")
     _require(
-        file.digest == version.body.content.digest, f"the answer of {site} is not the one that it has signed"
+        question.member in (offer.body.askers or (question.member,)),
+        f"the offer from {site} does not allow queries from this requester",
+    )
+    _require(not file.is_sealed, f"the response from {site} is sealed")
+    _require(
+        file.digest == version.body.content.digest,
+        f"the response from {site} differs from the one that the site signed",
     )
     answer = decode_answer_file(file.content)
     least = max(records.terms_for(version.body).least_group, offer.body.least_group)
-    _require(answer.least_group >= least, f"the answer of {site} has a smaller least group than was agreed")
+    _require(
+        answer.least_group >= least, f"the response from {site} uses a smaller minimum group size than agreed"
+    )
     return answer

@@ -40,10 +40,12 @@ class Roots(Form, frozen=True):
         made: when the pinned epoch was drafted, in whole seconds since 1970: all members write the same roots.
     """
 
-    coalition: Annotated[Digest, TomlFormat(f"{DIGEST}: the id of the genesis epoch record", digest_of)]
-    epoch_number: Annotated[Natural, TomlFormat("a whole number from 0")]
-    epoch: Annotated[Digest, TomlFormat(f"{DIGEST}: the id of the epoch record of that number", digest_of)]
-    name: Annotated[ShortText, TomlFormat("text of at most 255 characters")]
+    coalition: Annotated[Digest, TomlFormat(f"the ID of the genesis epoch record, as {DIGEST}", digest_of)]
+    epoch_number: Annotated[Natural, TomlFormat("a non-negative integer")]
+    epoch: Annotated[
+        Digest, TomlFormat(f"the ID of the record for that epoch number, as {DIGEST}", digest_of)
+    ]
+    name: Annotated[ShortText, TomlFormat("a string of at most 255 characters")]
     made: Annotated[Timestamp, TomlFormat(DATE, seconds_of)]
 
 
@@ -69,12 +71,15 @@ def require_fingerprint(given: str, roots: Roots, source: str = "roots.toml") ->
     digits = "".join(given.split()).lower()
     if not FINGERPRINT_DIGITS_MIN <= len(digits) <= FINGERPRINT_DIGITS or not _HEX.issuperset(digits):
         raise ConfigError(
-            f"{given[: 2 * FINGERPRINT_DIGITS]!r} is not a fingerprint: give its {FINGERPRINT_DIGITS} hex digits, or "
-            f"at least the first {FINGERPRINT_DIGITS_MIN}"
+            f"Invalid fingerprint {given[: 2 * FINGERPRINT_DIGITS]!r}. Provide all {FINGERPRINT_DIGITS} hex"
+            f" digits, or at least the first {FINGERPRINT_DIGITS_MIN}."
         )
     actual = fingerprint(roots).hex()
     if not actual.startswith(digits):
-        raise VerificationError("roots_other", f"{source}: its fingerprint is {actual}, not the given one")
+        raise VerificationError(
+            "roots_other",
+            f"the fingerprint of {source} is {actual}, which does not match the one you provided",
+        )
 
 
 def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
@@ -88,11 +93,13 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
     try:
         document = parse_toml(_from_utf16(text), ROOTS_BYTES_MAX, source)
     except ConfigError as exc:
-        raise ConfigError(f"{exc}; is this {ROOTS}?") from exc
+        raise ConfigError(f"Expected {ROOTS}: {exc}") from exc
     document.require_kind(ROOTS)
     roots: Roots = document.read(Roots)
     if roots.epoch_number == 0 and roots.epoch != roots.coalition:
-        raise document.error(("epoch",), "epoch 0 is the genesis, whose id is the id of the coalition")
+        raise document.error(
+            ("epoch",), "epoch 0 is the genesis epoch, so its ID must equal the coalition ID"
+        )
     return roots
 
 

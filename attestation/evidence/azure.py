@@ -51,7 +51,9 @@ def _attestation_key(runtime: bytes) -> RsaKey:
         (key,) = (entry for entry in keys if entry["kid"] == "HCLAkPub")
         return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
-        raise UnsoundError("form", "The runtime data does not have exactly one RSA key HCLAkPub.") from None
+        raise UnsoundError(
+            "form", "The runtime data must contain exactly one RSA key named HCLAkPub."
+        ) from None
 
 
 def snp_report(evidence: bytes) -> bytes:
@@ -70,9 +72,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         if error.line.check == "form" and (
             b'"td_quote"' in quoted.report or snp_report(quoted.report)[:1] == b"\x81"
         ):
-            raise UnsoundError(
-                "form", "This is Azure's evidence of Intel TDX, which is not supported."
-            ) from None
+            raise UnsoundError("form", "Azure evidence for Intel TDX is not supported.") from None
         raise
 
 
@@ -83,7 +83,7 @@ def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         quote = evidence.tpm_quote
         message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))
     except (msgspec.DecodeError, ValueError) as error:
-        raise UnsoundError("form", f"This is not Azure's JSON evidence: {shown(str(error))}.") from None
+        raise UnsoundError("form", f"This is not valid Azure JSON evidence: {shown(str(error))}.") from None
     _, report, _, runtime = hcl.take(32), hcl.take(1184), hcl.take(16), hcl.take(hcl.little(4))
     # The header names the hash, but nobody signs the header.
     digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
@@ -94,10 +94,8 @@ def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
             "machine", "The report is not from VMPL 0, so the guest could have chosen the key."
         )
     if not _attestation_key(runtime).verifies(signature, message, 256):
-        raise UnsoundError(
-            "machine", "The quote is not signed by the virtual TPM that the report vouches for."
-        )
-    verdict.say("machine", "The report vouches for the virtual TPM that has signed the quote.")
+        raise UnsoundError("machine", "The quote was not signed by the virtual TPM that the report attests.")
+    verdict.say("machine", "The report attests the virtual TPM that signed the quote.")
     attest = tpm.attest_of(message)
     compare_nonce(attest.nonce, given.nonce, verdict, 0 if attest.nonce == given.nonce else 64)
     tpm.take_registers(attest, values, 256, verdict)

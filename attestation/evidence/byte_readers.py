@@ -25,7 +25,7 @@ class Cursor:
     def take(self, count: int) -> bytes:
         start, self.at = self.at, self.at + count
         if not start <= self.at <= len(self.data):
-            raise UnsoundError("form", f"{self.name} is cut: it ends after {len(self.data)} bytes.")
+            raise UnsoundError("form", f"{self.name} is truncated after {len(self.data)} bytes.")
         return self.data[start : self.at]
 
     def little(self, size: int) -> int:
@@ -40,7 +40,7 @@ class Cursor:
 
     def end(self) -> None:
         if self.left:
-            raise UnsoundError("form", f"{self.name} has {self.left} bytes after its end.")
+            raise UnsoundError("form", f"{self.name} has {self.left} unexpected trailing bytes.")
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ def item_at(data: bytes, at: int = 0) -> Item:
         start += first - _LONG
         size = int.from_bytes(data[at + 2 : start])
     if (end := start + size) > len(data) or first == _LONG:
-        raise UnsoundError("form", "A value in a certificate is cut.")
+        raise UnsoundError("form", "A value in a certificate is truncated.")
     return Item(data[at], data[start:end], data[at:end])
 
 
@@ -104,9 +104,11 @@ def compare_nonce(actual: bytes, nonce: bytes | None, verdict: Verdict, size: in
     """Check that `actual` is the nonce, followed by zeros up to `size` bytes."""
     if nonce is not None and actual != nonce.ljust(size, b"\0"):
         raise UnsoundError(
-            "nonce", f"The evidence has another nonce, for another request: {actual[:64].hex()}."
+            "nonce", f"The evidence was generated for a different request. Its nonce is {actual[:64].hex()}."
         )
     verdict.say(
         "nonce",
-        "No nonce was given to compare." if nonce is None else "The evidence was made for this request.",
+        "No nonce was provided for comparison."
+        if nonce is None
+        else "The evidence was generated for this request.",
     )

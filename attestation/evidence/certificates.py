@@ -130,7 +130,7 @@ def named(name: bytes) -> str:
 def _seconds(time: byte_readers.Item) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
     if not _TIME.fullmatch(text := century + time.body):
-        raise UnsoundError("form", "A time in a certificate is malformed.")
+        raise UnsoundError("form", "A timestamp in a certificate is malformed.")
     return int(datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp())
 
 
@@ -158,7 +158,7 @@ def _signed(der: bytes) -> Certificate | RevocationList:
         dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == byte_readers.OCTETS
     }
     if len(extensions) != len(pairs):
-        raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
+        raise UnsoundError("form", "A certificate has a duplicate or malformed extension.")
     first, last = map(_seconds, items(validity.body))
     number, key, digest = int.from_bytes(serial.body), _parse_public_key(info.body), sha256(info.whole)
     return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)

@@ -27,7 +27,7 @@ from comity.protocol.deciding.editions import Edition
 AUTHORITIES_MAX: Final = 8
 """Authorities between a leaf and its root. Intel's TPMs have five."""
 AUTHORITIES_MAX_OF_THE_THIRD: Final = 4
-_UPGRADE: Final = "The rules that `comity coalition upgrade` brings accept that."
+_UPGRADE: Final = "This is supported after you run `comity coalition upgrade`."
 
 STEPS_MAX: Final = 128
 """Certificates and signatures that one verification tries."""
@@ -50,8 +50,12 @@ class Chain:
 
     def tell(self, verdict: Verdict, maker: str, pinned: Container[bytes]) -> None:
         """Add the line that names the root."""
-        whose = f"the root of {maker}" if self.root.key_digest in pinned else f"an added root, not {maker}'s"
-        verdict.say("chain", f"The certificates lead to {named(self.root.subject)}, which is {whose}.")
+        whose = (
+            f"{maker}'s root certificate"
+            if self.root.key_digest in pinned
+            else f"a manually added root certificate, not {maker}'s"
+        )
+        verdict.say("chain", f"The certificate chain ends at {named(self.root.subject)}, which is {whose}.")
 
 
 class ChainSearch:
@@ -68,7 +72,10 @@ class ChainSearch:
     def step(self) -> None:
         self._steps += 1
         if self._steps > STEPS_MAX:
-            raise UnsoundError("chain", "Too many certificates or lists have the same names. Give fewer.")
+            raise UnsoundError(
+                "chain",
+                "Too many certificates or revocation lists have the same name. Provide fewer of them.",
+            )
 
     def chain(self, leaf: Certificate) -> Chain:
         """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
@@ -102,17 +109,21 @@ class ChainSearch:
                 above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
             elif self._same_name(issuer.issuer, issuer.subject):
                 gaps.append(
-                    f"The root {named(issuer.subject)} is not trusted: key {issuer.key_digest.hex()}."
+                    f"The root certificate {named(issuer.subject)} is not trusted (key"
+                    f" {issuer.key_digest.hex()})."
                 )
                 continue
             elif below >= most:
-                gap = f"The chain has more than {most} authorities."
+                gap = f"The chain has more than {most} certificate authorities."
                 gaps.append(gap if self.is_fourth else f"{gap} {_UPGRADE}")
                 continue
             elif issuer.may_issue(below):
                 above = self._paths(issuer, below + 1, gaps)
             else:
-                gaps.append(f"{named(issuer.subject)} may not issue the certificate {named(child.subject)}.")
+                gaps.append(
+                    f"{named(issuer.subject)} is not authorized to issue the certificate"
+                    f" {named(child.subject)}."
+                )
                 continue
             for path in above:
                 if not self._is_signed(child, issuer):
@@ -122,16 +133,19 @@ class ChainSearch:
                     break
                 yield (child, *path)
         if not gaps and any(name_text(other.subject) == name_text(child.issuer) for other in pool):
-            gaps.append(f"{named(child.issuer)} is spelled in two ways in the certificates. {_UPGRADE}")
+            gaps.append(
+                f"The name {named(child.issuer)} is encoded in two different ways in the certificates."
+                f" {_UPGRADE}"
+            )
         gaps.append(
-            f"The certificate of the issuer {named(child.issuer)} is missing. Add it as an endorsement."
+            f"The certificate for the issuer {named(child.issuer)} is missing. Add it as an endorsement."
         )
 
     def _check_validity(self, child: Certificate, issuer: Certificate) -> bool:
         """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
         lists = [crl for crl in self.pool.lists if self._same_name(crl.issuer, child.issuer)]
         if any(child.serial in crl.serials and self._is_signed(crl, issuer) for crl in lists):
-            raise UnsoundError("revocation", f"The certificate {named(child.subject)} is revoked.")
+            raise UnsoundError("revocation", f"The certificate {named(child.subject)} has been revoked.")
         if not child.valid_at(self.t):
             period = f"from {day(child.not_before)} to {day(child.not_after)}"
             raise UnsoundError("chain", f"The certificate {named(child.subject)} is valid only {period}.")

@@ -20,25 +20,31 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
     cursor = Cursor(log, "The event log")
     cursor.take(28)
     if not cursor.take(cursor.little(4)).startswith(b"Spec ID Event03\0"):
-        raise UnsoundError("event_log", "The event log does not start with the header of a TCG 2 log.")
+        raise UnsoundError("event_log", "The event log does not start with a TCG 2 log header.")
     values, end = [bytes(48)] * 4, min(len(log.rstrip(padding)) for padding in (b"\0", b"\xff"))
     while cursor.at < end:
         index, kind, count = cursor.little(4) - 1, cursor.little(4), cursor.little(4)
         digests: dict[int, bytes] = {}
         for _ in range(count):
             if (algorithm := cursor.little(2)) not in _DIGEST_BYTES:
-                raise UnsoundError("event_log", "The event log has a digest of an unknown algorithm.")
+                raise UnsoundError("event_log", "The event log contains a digest with an unknown algorithm.")
             digests[algorithm] = cursor.take(_DIGEST_BYTES[algorithm])
         cursor.take(cursor.little(4))
         if kind == _NO_ACTION or index < 0:
             continue
         if index >= len(values) or _SHA384 not in digests:
-            raise UnsoundError("event_log", "An event names an unknown register, or lacks its SHA-384.")
+            raise UnsoundError(
+                "event_log", "An event refers to an unknown register or has no SHA-384 digest."
+            )
         values[index] = sha384(values[index] + digests[_SHA384]).digest()
         verdict.events.setdefault(digests[_SHA384], f"rtmr{index}")
     # Linux lets software extend RTMR 3 without an entry in the log of the firmware.
     covered = 4 if any(values[3]) else 3
     for index in range(covered):
         if values[index] != registers[index]:
-            raise UnsoundError("event_log", f"The event log does not give the quoted value of rtmr{index}.")
-    verdict.say("event_log", f"The event log gives the quoted values of rtmr0 to rtmr{covered - 1}.")
+            raise UnsoundError(
+                "event_log", f"Replaying the event log does not reproduce the quoted value of rtmr{index}."
+            )
+    verdict.say(
+        "event_log", f"Replaying the event log reproduces the quoted values of rtmr0 to rtmr{covered - 1}."
+    )

@@ -45,7 +45,7 @@ def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
     open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
     known = kind in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP) and (open_ended or size <= _SIZED + 3)
     if not known or depth > _DEPTH_MAX:
-        raise UnsoundError("form", "The document has CBOR that AWS does not write.")
+        raise UnsoundError("form", "The document uses CBOR features that AWS does not generate.")
     if size >= _SIZED and not open_ended:
         size = cursor.big(1 << size - _SIZED)
     if kind == _NUMBER:
@@ -60,7 +60,7 @@ def _read_cbor(cursor: Cursor, depth: int = 0) -> Any:
     if kind == _ARRAY:
         return values
     if 2 * len({key for key in values[::2] if isinstance(key, int | str)}) != len(values):
-        raise UnsoundError("form", "The document has a map with a repeated or malformed key.")
+        raise UnsoundError("form", "The document contains a map with a duplicate or malformed key.")
     return dict(zip(values[::2], values[1::2], strict=True))
 
 
@@ -70,7 +70,7 @@ def _decoded(data: bytes, form: Any) -> Any:
     try:
         return msgspec.convert(value, form, builtin_types=(bytes,))
     except msgspec.ValidationError:
-        raise UnsoundError("form", "A field of the document is missing or malformed.") from None
+        raise UnsoundError("form", "A field in the document is missing or malformed.") from None
 
 
 def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
@@ -78,7 +78,10 @@ def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
     header, unsigned, payload, signature = _decoded(report.removeprefix(b"\xd2"), _Envelope)
     document: _Document = _decoded(payload, _Document)
     if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
-        raise UnsoundError("form", "This is not a Nitro document with ES384 and the registers 0 to 2.")
+        raise UnsoundError(
+            "form",
+            "This is not a Nitro attestation document signed with ES384 and containing registers 0 to 2.",
+        )
     # A document is longer than 255 bytes, so its length always takes two bytes.
     signed = b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (header, len(payload).to_bytes(2), payload)
     return document, signed, signature
@@ -95,23 +98,29 @@ def timestamp(report: bytes) -> int | None:
 def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     document, signed, signature = _read(quoted.report)
     if not (leaves := certificates_in(document.certificate)):
-        raise UnsoundError("form", "The certificate of the document is unreadable.")
-    verdict.say("form", "This is an attestation document of AWS Nitro Enclaves.")
+        raise UnsoundError("form", "The document's certificate cannot be parsed.")
+    verdict.say("form", "This is an AWS Nitro Enclaves attestation document.")
     if not signs(leaves[0].key, signature, signed, 384):
-        raise UnsoundError("signature", "The document is not signed by the key of its certificate.")
-    verdict.say("signature", "The document is signed by the key of its certificate.")
+        raise UnsoundError("signature", "The document's signature does not match its certificate.")
+    verdict.say("signature", "The document's signature matches its certificate.")
     issued = document.timestamp // 1000
     pool = CertificatePool((*document.cabundle, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, issued, given.edition)
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
     if given.t - issued > AGE_MAX:
-        raise UnsoundError("chain", f"The document is {given.t - issued} s old. It expires after 3 hours.")
+        raise UnsoundError(
+            "chain", f"The document is {given.t - issued} s old. Documents expire after 3 hours."
+        )
     if issued - given.t > AHEAD_MAX:
-        raise UnsoundError("chain", f"The document is dated {issued - given.t} s ahead. Check the clocks.")
+        raise UnsoundError(
+            "chain",
+            f"The document's timestamp is {issued - given.t} s ahead of this machine's clock. Check both"
+            " clocks.",
+        )
     verdict.say("chain", "The document is at most 3 hours old.")
     compare_nonce(document.nonce or b"", given.nonce, verdict)
     if not any(document.pcrs[0]):
-        raise UnsoundError("debug", "The enclave runs in debug mode: its register 0 is all zeros.")
-    verdict.say("debug", "The enclave does not run in debug mode.")
+        raise UnsoundError("debug", "The enclave is running in debug mode (register 0 is all zeros).")
+    verdict.say("debug", "The enclave is not running in debug mode.")
     for index, value in sorted(document.pcrs.items()):
         (verdict.boot if index in (0, 1, 2) else verdict.registers)[f"pcr{index}"] = value

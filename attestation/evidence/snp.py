@@ -49,40 +49,49 @@ def verify_report(
     cursor.end()
     signer = {0: "VCEK", 1: "VLEK"}.get(report[0x48] >> 2 & 7)
     if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
-        raise UnsoundError("form", "This is not a signed SEV-SNP report of version 2 to 5.")
-    verdict.say("form", f"This is a SEV-SNP report of version {version}.")
+        raise UnsoundError("form", "This is not a signed SEV-SNP report in a supported version (2 to 5).")
+    verdict.say("form", f"This is a version {version} SEV-SNP report.")
     pool = CertificatePool((*certificates, *given.endorsements))
     walk = ChainSearch(pool, {*ROOTS, *given.roots}, given.t, given.edition)
     chain = _signing_chain(report, r, s, signer, walk)
     leaf = chain.certificates[0]
     product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
     if product.lower() not in ROOTS.values():
-        raise UnsoundError("chain", f"The issuer of the {signer} names none of Milan, Genoa and Turin.")
+        raise UnsoundError(
+            "chain", f"The {signer} issuer does not match a supported processor (Milan, Genoa, or Turin)."
+        )
     chain.tell(verdict, "AMD", ROOTS)
     if chain.certificates[-2] in chain.unlisted:
         verdict.say(
-            "revocation", "No current revocation list of AMD is given, so a revocation may be missed."
+            "revocation",
+            "No current AMD revocation list was provided, so a revoked certificate could go undetected.",
         )
     else:
-        verdict.say("revocation", "The current revocation list names none of the certificates.")
+        verdict.say("revocation", "None of the certificates are on the current revocation list.")
     verdict.say("signature", f"The report is signed by the {signer}.")
     if report_data is not None and report[0x50:0x90] != report_data.ljust(64, b"\0"):
-        raise UnsoundError("machine", "The report vouches for other data: the parts are of two machines.")
-    verdict.say("machine", f"The {signer} fits the machine and the firmware of the report.")
+        raise UnsoundError(
+            "machine",
+            "The report attests different data, so the parts of the evidence come from two different"
+            " machines.",
+        )
+    verdict.say("machine", f"The {signer} matches the machine and firmware in the report.")
     if policy & _DEBUG:
         raise UnsoundError("debug", "The guest allows debugging, so its host can read its memory.")
-    verdict.say("debug", "The guest forbids debugging.")
+    verdict.say("debug", "Debugging is disabled for the guest.")
     if policy & _MIGRATION:
         verdict.say("configuration", "The guest allows a migration agent, which can export its memory.", 2)
     elif vmpl:
-        advice = "If none does, ask for VMPL 0, as `snpguest report --vmpl 0` does."
+        advice = "If there is no such code, request VMPL 0, for example with `snpguest report --vmpl 0`."
         verdict.say(
             "configuration",
-            f"The report is from VMPL {vmpl}: more privileged code may run above. {advice}",
+            f"The report is from VMPL {vmpl}, so more privileged code may be running in the guest. {advice}",
             2,
         )
     else:
-        verdict.say("configuration", "The report is from VMPL 0, and the guest forbids a migration agent.")
+        verdict.say(
+            "configuration", "The report is from VMPL 0, and the guest does not allow a migration agent."
+        )
     verdict.boot["measurement"] = report[0x90:0xC0]
     numbers = [report[at] for at in _layout(leaf).values()]
     if walk.is_fourth:
@@ -120,11 +129,17 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
         leaves = [leaf for leaf in leaves if is_of_chip(leaf, report)]
     if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
-        raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {wanted.hex()}.")
+        raise UnsoundError(
+            "machine",
+            f"None of the VCEK certificates match this chip. Add the certificate for chip {wanted.hex()}.",
+        )
     leaves = [leaf for leaf in leaves if _is_of_firmware(leaf, report)]
     failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
     if not leaves:
-        raise UnsoundError("machine", f"The {signer} is for other firmware. Fetch the current one from AMD.")
+        raise UnsoundError(
+            "machine",
+            f"The {signer} is for a different firmware version. Download the current certificate from AMD.",
+        )
     for leaf in leaves:
         walk.step()
         if isinstance(leaf.key, EcKey) and leaf.key.verifies(r, s, report[:0x2A0], 384):

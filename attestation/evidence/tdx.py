@@ -39,7 +39,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
     kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
     if (version, key_type, tee) not in ((4, 2, 0x81), (5, 2, 0x81)) or _BODY_BYTES.get(kind) != size:
-        raise UnsoundError("form", "This is not a TDX quote of version 4 or 5 with an ECDSA P-256 key.")
+        raise UnsoundError("form", "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key.")
     body, signed = cursor.take(size), quoted.report[: cursor.at]
     rest = Cursor(cursor.take(cursor.little(4)), cursor.name)
     if any(quoted.report[cursor.at :]):
@@ -47,20 +47,20 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     signature, key, rest = rest.take(64), rest.take(64), _last_part(rest, _ENCLAVE_DATA)
     enclave, enclave_signature, bound = rest.take(384), rest.take(64), rest.take(rest.little(2))
     if not (certificates := certificates_in(_last_part(rest, _PCK_CHAIN).data)):
-        raise UnsoundError("form", "The PCK certificate of the quote is unreadable.")
-    verdict.say("form", f"This is a TDX quote of version {version}.")
+        raise UnsoundError("form", "The quote's PCK certificate cannot be parsed.")
+    verdict.say("form", f"This is a version {version} TDX quote.")
 
     files, statements = tdx_collateral.unpack((*quoted.certificates, *given.endorsements))
     walk = ChainSearch(CertificatePool(files, certificates), {*ROOTS, *given.roots}, given.t, given.edition)
     chain = walk.chain(certificates[0])
     chain.tell(verdict, "Intel", ROOTS)
     if not signs(certificates[0].key, enclave_signature, enclave, 256):
-        raise UnsoundError("signature", "The report of the quoting enclave is not signed by the PCK.")
+        raise UnsoundError("signature", "The quoting enclave's report is not signed by the PCK.")
     if enclave[320:] != sha256(key + bound) + bytes(32):
-        raise UnsoundError("machine", "The attestation key and the PCK are of two machines.")
+        raise UnsoundError("machine", "The attestation key and the PCK come from different machines.")
     if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
-        raise UnsoundError("machine", "The quoting enclave is not Intel's, or it runs in debug mode.")
-    verdict.say("machine", "Intel's quoting enclave on this machine vouches for the attestation key.")
+        raise UnsoundError("machine", "The quoting enclave is not from Intel or is running in debug mode.")
+    verdict.say("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
     if not signs(EcKey(256, b"\4" + key), signature, signed, 256):
         raise UnsoundError("signature", "The quote is not signed by its attestation key.")
     verdict.say("signature", "The quote is signed by its attestation key.")
@@ -71,9 +71,9 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         event_log.replay(quoted.event_log, registers, verdict)
     tdx_collateral.judge(statements, walk, chain, body, enclave, verdict)
     if chain.unlisted:
-        verdict.say("revocation", "Add the current revocation lists of Intel's root and PCK authority.", 2)
+        verdict.say("revocation", "Add the current revocation lists for Intel's root CA and PCK CA.", 2)
     else:
-        verdict.say("revocation", "The current revocation lists name none of the certificates.")
+        verdict.say("revocation", "None of the certificates are on the current revocation lists.")
     verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])
     if walk.is_fourth and any(configuration := body[184:232]):
         verdict.boot["mrconfigid"] = configuration
@@ -84,10 +84,10 @@ def _check_attributes(body: bytes, verdict: Verdict) -> None:
     attributes = int.from_bytes(body[120:128], "little")
     if attributes & _UNTRUSTED:
         raise UnsoundError("debug", "The guest allows debugging or profiling, so its host can observe it.")
-    verdict.say("debug", "The guest forbids debugging.")
+    verdict.say("debug", "Debugging is disabled for the guest.")
     if attributes & _MIGRATABLE or any(body[600:648]):
-        verdict.say("configuration", "The guest can be migrated, or has an unverified service TD.", 2)
+        verdict.say("configuration", "The guest can be migrated or has an unverified service TD.", 2)
     elif not attributes & _SEPT_VE_DISABLE:
         verdict.say("configuration", "The host can inject faults. Start the guest with SEPT_VE_DISABLE.", 2)
     else:
-        verdict.say("configuration", "The guest cannot be migrated, and has SEPT_VE_DISABLE.")
+        verdict.say("configuration", "The guest cannot be migrated and has SEPT_VE_DISABLE set.")

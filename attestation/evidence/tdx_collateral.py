@@ -133,24 +133,24 @@ def judge(
                 signers.append(certificate.key)
     wanted = f"TDX {fmspc} {pce}".upper()
     fitting = [stated for stated in statements if stated.content.platform() == wanted]
-    if info := _newest_signed_statement(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
+    if info := _newest_signed_statement(fitting, signers, walk, f"TCB info for FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
         _check_level("The platform", info, [*numbers, *body[start:16], 0], walk, verdict, start)
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
         if not module.describes(body[64:112], body[112:120]):
-            raise UnsoundError("firmware", "The TDX module is not the one that Intel's TCB info describes.")
+            raise UnsoundError("firmware", "The TDX module does not match Intel's TCB info.")
         if start:
             _check_level("The TDX module", module, [0, body[0]], walk, verdict)
     fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
-    if identity := _newest_signed_statement(
-        fitting, signers, walk, "identity of the quoting enclave", verdict
-    ):
+    if identity := _newest_signed_statement(fitting, signers, walk, "quoting enclave identity", verdict):
         number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
         selected = _equals_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
-            raise UnsoundError("firmware", "The quoting enclave is not the one that Intel describes.")
+            raise UnsoundError(
+                "firmware", "The quoting enclave does not match the identity published by Intel."
+            )
         _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
 
 
@@ -165,7 +165,7 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
         sgx = _sgx_fields(inside(pck.extensions[_SGX]))
         tcb = _sgx_fields(sgx[".2"])
         return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
-    raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.")
+    raise UnsoundError("chain", "The first certificate in the quote is not a PCK certificate.")
 
 
 def _newest_signed_statement(
@@ -178,9 +178,13 @@ def _newest_signed_statement(
         if signs(key, signature, signed, 256):
             if not content.rank(walk.t)[0]:
                 period = f"from {content.issue_date:%F %T} to {content.next_update:%F %T} UTC"
-                verdict.say("firmware", f"The {name} is valid only {period}. Add the current one.", 2)
+                verdict.say("firmware", f"The {name} is valid only {period}. Add the current version.", 2)
             return content
-    verdict.say("firmware", f"No {name} is signed by Intel. Add it unchanged, with its issuer chain.", 2)
+    verdict.say(
+        "firmware",
+        f"No {name} signed by Intel was found. Add it unmodified, together with its issuer chain.",
+        2,
+    )
     return None
 
 
@@ -196,11 +200,15 @@ def _check_level(
     met = [level for level in levels if len(level[0]) == len(reached) and all(map(ge, reached, level[0]))]
     status = max(met, key=lambda level: level[0])[1] if met else None
     if status == "Revoked":
-        raise UnsoundError("firmware", f"{name} has firmware that Intel has revoked. Update it.")
+        raise UnsoundError(
+            "firmware", f"{name} is running firmware that Intel has revoked. Update the firmware."
+        )
     if status is None and walk.is_fourth:
-        raise UnsoundError("firmware", f"{name} reaches none of Intel's levels. Update it.")
+        raise UnsoundError(
+            "firmware", f"{name} does not meet any of Intel's TCB levels. Update the firmware."
+        )
     if status == "UpToDate":
         verdict.say("firmware", f"{name} is up to date.")
     else:
-        problem = f"has the status {shown(status)}" if status else "reaches none of Intel's levels"
+        problem = f"has the status {shown(status)}" if status else "does not meet any of Intel's TCB levels"
         verdict.say("firmware", f"{name} {problem}. Update or reconfigure the machine.", 2)

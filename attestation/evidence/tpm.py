@@ -59,13 +59,13 @@ def _take_sized(cursor: Cursor) -> bytes:
 def attest_of(message: bytes) -> Attest:
     cursor = Cursor(message, "The quote")
     if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
-        raise UnsoundError("form", "The message is not the quote of a TPM 2.0.")
+        raise UnsoundError("form", "The message is not a TPM 2.0 quote.")
     signer, nonce, _clock, firmware = _take_sized(cursor), _take_sized(cursor), cursor.take(17), cursor.big(8)
     selected: list[tuple[int, int]] = []
     for count in range(cursor.big(4)):
         bank, size = cursor.big(2), cursor.big(1)
         if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
-            raise UnsoundError("form", "The quote selects registers that no TPM has.")
+            raise UnsoundError("form", "The quote selects invalid TPM registers.")
         bits = cursor.little(size)
         selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
     digest = _take_sized(cursor)
@@ -79,12 +79,12 @@ def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) ->
     quoted = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
     cursor.end()
     if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
-        raise UnsoundError("signature", "The values of the registers are not those that the TPM has quoted.")
+        raise UnsoundError("signature", "The register values do not match the TPM's quote.")
     covered = {f"pcr{number}": quoted[_SHA256, number] for number in PCRS if (_SHA256, number) in quoted}
     if missing := ", ".join(str(number) for number in PCRS if f"pcr{number}" not in covered):
-        verdict.say("configuration", f"The quote leaves out the SHA-256 registers {missing}.", 1)
+        verdict.say("configuration", f"The quote omits these SHA-256 registers: {missing}.", 1)
     else:
-        verdict.say("configuration", "The quote covers the registers of the boot, and their values match.")
+        verdict.say("configuration", "The quote covers the boot registers, and their values match.")
     for name, value in covered.items():
         (verdict.registers if name == "pcr15" else verdict.boot)[name] = value
 
@@ -95,7 +95,8 @@ def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
     kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _take_sized(cursor)
     if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
         raise UnsoundError(
-            "signature", "The attestation key is not a restricted signing key that stays in its TPM."
+            "signature",
+            "The attestation key must be a restricted signing key that cannot be exported from its TPM.",
         )
     cipher, scheme, digest, size = (cursor.big(2) for _ in range(4))
     key: EcKey | RsaKey | None = None
@@ -106,7 +107,7 @@ def _parse_attestation_key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
         x, y = (_take_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
         key = EcKey(_CURVES[size], b"\4" + x + y)
     if key is None or cipher != _NULL or digest not in _SHA2:
-        raise UnsoundError("form", "The attestation key is not a key for ECDSA, RSASSA or RSAPSS with SHA-2.")
+        raise UnsoundError("form", "The attestation key must use ECDSA, RSASSA, or RSAPSS with SHA-2.")
     cursor.end()
     return key, scheme, digest
 
@@ -116,7 +117,7 @@ def _check_signature(quoted: Quoted) -> int:
     key, scheme, digest = _parse_attestation_key(quoted.key)
     cursor, sha = Cursor(quoted.signature, "The signature"), _SHA2[digest]
     if (cursor.big(2), cursor.big(2)) != (scheme, digest):
-        raise UnsoundError("signature", "The signature has another algorithm than the attestation key.")
+        raise UnsoundError("signature", "The signature and the attestation key use different algorithms.")
     parts = [_take_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
     cursor.end()
     if isinstance(key, EcKey):
@@ -156,27 +157,33 @@ def _judge_maker(
             return error.line.text, 0
         gap = error.line.text
     if _DATED.fullmatch(version := f"{attest.firmware >> 32:08x}"):
-        return f"This is a software TPM: its firmware version {version} is that of a simulator.", 1
+        return f"This is a software TPM: its firmware version, {version}, identifies a simulator.", 1
     if maker in SOFTWARE_MAKERS or b"swtpm" in _description(leaf).lower():
-        return "This is a software TPM: its certificate names swtpm or a maker of virtual TPMs.", 1
+        return "This is a software TPM: its certificate identifies swtpm or a virtual TPM vendor.", 1
     if not root:
-        return f"Nothing shows that this TPM is hardware. {gap}", 1
+        return f"There is no proof that this is a hardware TPM. {gap}", 1
     if maker not in HARDWARE_MAKERS:
-        return f"The endorsement certificate names no known maker of hardware TPMs: {maker}.", 1
+        return f"The vendor in the endorsement certificate is not a known hardware TPM vendor: {maker}.", 1
     # Outside of the endorsement and platform hierarchies, a TPM adds a secret number to its firmware version.
     if attest.signer != b"\0\x0b" + sha256(_ENDORSEMENT + b"\0\x0b" + sha256(quoted.key)):
         return (
-            "The key is not a primary key of the endorsement hierarchy, so the firmware version is unproven.",
+            (
+                "The firmware version cannot be verified, because the key is not a primary key in the"
+                " endorsement hierarchy."
+            ),
             1,
         )
-    return f"The added root {root} certifies a hardware TPM of the maker {maker.upper()}.", 2
+    return (
+        f"The manually added root certificate {root} certifies this as a hardware TPM from {maker.upper()}.",
+        2,
+    )
 
 
 def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     attest = attest_of(quoted.report)
-    verdict.say("form", "The evidence is a quote of a TPM 2.0.")
+    verdict.say("form", "The evidence is a TPM 2.0 quote.")
     sha = _check_signature(quoted)
-    verdict.say("signature", "The quote is signed by the attestation key, a restricted signing key.")
+    verdict.say("signature", "The quote is signed by the attestation key, which is a restricted signing key.")
     compare_nonce(attest.nonce, given.nonce, verdict)
     take_registers(attest, quoted.registers, sha, verdict)
     leaf = next(iter(certificates_in(quoted.certificates[0])), None) if quoted.certificates else None

@@ -118,11 +118,17 @@ def require_firmware(kind: str, least: Iterable[str]) -> None:
     """
     for minimum in least:
         if kind not in _FIRMWARE:
-            raise ConfigError(f"--firmware has no effect for {kind}: only its maker judges the firmware")
-        if not re.fullmatch(_FIRMWARE[kind], minimum.lower()):
-            like = "tpm-ifx:NUMBER" if kind == "tpm2" else "milan:3.0.8.115, genoa:N.N.N.N or turin:N.N.N.N.N"
             raise ConfigError(
-                f"--firmware {minimum!r:.80}: write it as `comity evidence check` prints it, such as {like}"
+                f"--firmware does not apply to {kind}, because its firmware is evaluated only against the"
+                " vendor's data."
+            )
+        if not re.fullmatch(_FIRMWARE[kind], minimum.lower()):
+            like = (
+                "tpm-ifx:NUMBER" if kind == "tpm2" else "milan:3.0.8.115, genoa:N.N.N.N, or turin:N.N.N.N.N"
+            )
+            raise ConfigError(
+                f"Invalid --firmware value {minimum!r:.80}. Use the format that `comity evidence check`"
+                f" prints, such as {like}."
             )
 
 
@@ -140,7 +146,7 @@ def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
     """Allow every tier if no lowest version is named, or one is reached. Otherwise allow tier 2, or 1 for a TPM."""
     name, _, version = firmware.lower().partition(":")
     if not (listed := sorted(least)):
-        return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No lowest version is named.")
+        return CheckLine("firmware", TIER_MAX, f"The firmware is {firmware}. No minimum version is set.")
     named = [minimum for minimum in listed if minimum.lower().partition(":")[0] == name]
     actual = [int(number) for number in version.split(".")]
     for minimum in named:
@@ -150,11 +156,15 @@ def firmware_line(firmware: str, least: Iterable[str]) -> CheckLine:
             for low, have in zip(wanted, actual, strict=True)
         ):
             return CheckLine(
-                "firmware", TIER_MAX, f"The firmware is {firmware}, which is at least {minimum}."
+                "firmware",
+                TIER_MAX,
+                f"The firmware is {firmware}, which meets the minimum version {minimum}.",
             )
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
     flaw = (
-        f"is outdated: the lowest version is {named[0]}" if named else f"is of another kind than {listed[0]}"
+        f"is older than the minimum version {named[0]}"
+        if named
+        else f"is not the same type as the minimum version {listed[0]}"
     )
     return CheckLine("firmware", tier, f"The firmware {firmware} {flaw}.")

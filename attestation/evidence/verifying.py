@@ -13,11 +13,12 @@ from comity.protocol.deciding.editions import Edition
 from comity.protocol.deciding.evidence import Hardware, Quoted
 
 _MODULES: Final = {"tpm2": "tpm", "snp": "snp", "snp_vtpm": "azure", "tdx": "tdx", "nitro": "nitro"}
-_SNP_IGNORED: Final = "HOST_DATA, the firmware at launch and `--firmware alias-check`"
+_SNP_IGNORED: Final = "HOST_DATA, the firmware version at launch, and `--firmware alias-check`"
 _IGNORED_EARLIER: Final = {"snp": _SNP_IGNORED, "snp_vtpm": _SNP_IGNORED, "tdx": "MRCONFIGID"}
 _FIRMWARE_ALONE: Final = (
-    "a SEV-SNP measurement covers kernel and initrd only with measured direct boot. Otherwise it covers the firmware"
-    " alone, and every machine with that firmware has this platform, whatever its disk holds"
+    "a SEV-SNP measurement covers the kernel and initrd only with measured direct boot. Otherwise it covers"
+    " only the firmware, and every machine with that firmware has the same platform digest regardless of"
+    " what is on its disk"
 )
 
 
@@ -39,7 +40,10 @@ def platform_caveats(kind: str, edition: Edition) -> list[str]:
     """Facts that a platform of this kind does not cover, and that a publisher has to know."""
     caveats = [_FIRMWARE_ALONE] if kind == "snp" else []
     if edition < Edition.FOURTH and kind in _IGNORED_EARLIER:
-        caveats.append(f"this coalition ignores {_IGNORED_EARLIER[kind]} until `comity coalition upgrade`")
+        caveats.append(
+            f"this coalition ignores {_IGNORED_EARLIER[kind]} until it is upgraded with `comity coalition"
+            " upgrade`"
+        )
     return caveats
 
 

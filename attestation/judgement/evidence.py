@@ -156,9 +156,11 @@ def appraise(
     return best or EvidenceResult(tier=0), None
 
 
-_NO_DEVICE: Final = CheckLine("platform", 1, "The process has measured itself, and no device vouches for it.")
+_NO_DEVICE: Final = CheckLine("platform", 1, "The process measured itself, without hardware attestation.")
 _TOO_EARLY: Final = CheckLine(
-    "platform", 1, "The coalition judges by an edition that knows neither devices nor challenges."
+    "platform",
+    1,
+    "The coalition uses an older protocol edition that does not support hardware attestation or challenges.",
 )
 
 
@@ -177,17 +179,27 @@ def _appraise_software(context: ContextMeasurement, held: _AskRecords) -> Eviden
 
     if not held.epoch.body.publishers:
         return result(
-            NONE, "code", 1, "The coalition names no publisher of reference values to compare with."
+            NONE,
+            "code",
+            1,
+            "The coalition has no designated publisher of reference values to compare the code against.",
         )
     naming = [record for record in held.references() if names_software(record.body, context)]
     if not naming:
-        return result(UNRECOGNISED, "code", 0, "No publisher recognises this code with these packages.")
+        return result(
+            UNRECOGNISED,
+            "code",
+            0,
+            "This combination of code and packages does not match any published reference values.",
+        )
     if held.edition >= Edition.THIRD:
         naming = [r for r in naming if not r.body.locks or context.lock in r.body.locks]
     if not naming:
         lock = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
-        return result(UNRECOGNISED, "lock", 0, f"No publisher recognises {lock} for this code.")
-    text = f"A publisher recognises this code with these packages: {_record_ids_text(naming)}."
+        return result(
+            UNRECOGNISED, "lock", 0, f"The published reference values for this code do not allow {lock}."
+        )
+    text = f"The code and packages match published reference values ({_record_ids_text(naming)})."
     return result(AFFIRMING, "code", TIER_MAX, text)
 
 
@@ -203,7 +215,7 @@ def _device_verdict(kind: Hardware, blob: bytes, context: VerifierContext) -> tu
         quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
     except DecodeError:
         return Quoted(b""), Verdict(
-            [CheckLine("form", 0, "The evidence is not encoded as Comity encodes it.")]
+            [CheckLine("form", 0, "The evidence is not in Comity's evidence format.")]
         )
     return quoted, verify(kind, quoted, context)
 
@@ -227,11 +239,13 @@ def _with_device(
     if kind == "tpm2":
         lines.append(_enrolment_line(quoted, evidence, held))
     naming = [record for record in references if platform in record.body.platforms]
-    text = f"A publisher recognises the platform {short(platform)}: {_record_ids_text(naming)}."
+    text = f"The platform {short(platform)} matches published reference values ({_record_ids_text(naming)})."
     lines.append(
         CheckLine("platform", TIER_MAX, text)
         if naming
-        else CheckLine("platform", 1, f"No publisher recognises the platform {short(platform)}.")
+        else CheckLine(
+            "platform", 1, f"The platform {short(platform)} does not match any published reference values."
+        )
     )
     demands = (
         [*firmware_lines(verdict, values.firmware), *_image_lines(evidence.context, verdict, values.images)]
@@ -244,7 +258,7 @@ def _with_device(
     )
     if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
         lines.append(
-            CheckLine("context_key", 1, "The context has no key with which it could sign its output.")
+            CheckLine("context_key", 1, "The attested process has no valid key for signing its output.")
         )
     tier = min(line.tier for line in lines)
     key = evidence.context_key if tier > 1 else b""
@@ -259,20 +273,26 @@ def _image_lines(
     if context.image is None:
         if wanted:
             yield CheckLine(
-                "image", otherwise, "The publisher asks for a container image, and the context names none."
+                "image",
+                otherwise,
+                "The reference values require a container image, but the step did not report one.",
             )
         return
     image, register = f"The image sha256:{context.image.hex()[:16]}", _register_of(context.image, verdict)
     if not register:
         yield CheckLine(
-            "image", otherwise, f"{image} is the operator's word: no register of a device has it."
+            "image",
+            otherwise,
+            f"{image} is only the operator's claim. It was not measured into any hardware register.",
         )
     elif wanted and context.image not in wanted:
         yield CheckLine(
-            "image", otherwise, f"{image} is in {register}, and the publisher does not recognise it."
+            "image",
+            otherwise,
+            f"{image} was measured into {register}, but it is not listed in the reference values.",
         )
     else:
-        yield CheckLine("image", TIER_MAX, f"{image} is in {register}.")
+        yield CheckLine("image", TIER_MAX, f"{image} was measured into {register}.")
 
 
 def _register_of(image: bytes, verdict: Verdict) -> str:
@@ -292,9 +312,9 @@ def _enrolment_line(quoted: Quoted, evidence: Attestation, held: _AskRecords) ->
         {r.member for r in held.challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
     )
     needed = challengers_needed(held.epoch)
-    text = f"The TPM has unwrapped the challenges of {_members_text(count, needed)}."
+    text = f"The TPM decrypted challenges from {_members_text(count, needed)}."
     if not quoted.certificates:
-        text = "The TPM has no endorsement certificate, so nobody could wrap a secret for it."
+        text = "The TPM has no endorsement certificate, so no member could encrypt a challenge for it."
     return CheckLine("enrolment", TIER_MAX if count >= needed else 1, text)
 
 
@@ -304,14 +324,14 @@ def _with_freshness(result: EvidenceResult, evidence: Attestation, held: _AskRec
     count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
     needed = challengers_needed(held.epoch)
     freshness: Freshness = "fresh" if count >= needed else "stale" if evidence.challenges else "none"
-    reason = f"It answers challenges of the last minute by {_members_text(count, needed)}."
+    reason = f"It responds to challenges issued in the last minute by {_members_text(count, needed)}."
     if len(held.epoch.members) == 1:
-        reason = "A coalition of one has nobody who could give a challenge."
+        reason = "A single-member coalition has no other member to issue a challenge."
     text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {reason}"
     return replace(result, freshness=freshness, lines=(*result.lines, CheckLine("freshness", TIER_MAX, text)))
 
 
 def _members_text(count: int, needed: int) -> str:
     return f"{count} other member{'' if count == 1 else 's'}" + (
-        f", and it takes {needed}" if count < needed else ""
+        f" ({needed} required)" if count < needed else ""
     )

@@ -78,7 +78,7 @@ class Certificates:
     ) -> Finding | None:
         """As `permit_problem`. The permit names its epoch."""
         if held is not self.held:
-            raise LocalProtocolError("certificates of other records")
+            raise LocalProtocolError("the certificate cache was built for a different set of records")
         which = (permit.id, intent.id)
         if which not in self._found:
             self._found[which] = permit_problem(permit, intent, held, epoch)

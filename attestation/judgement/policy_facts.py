@@ -84,11 +84,11 @@ def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault
             rules = compile_rules(policy.body.rules)
         except DecodeError:
             # These rules compiled when the policy was admitted, but an earlier engine did that.
-            return Fault("policy_fault", f"the rules of {owner} do not compile")
+            return Fault("policy_fault", f"the owner policy of {owner} does not compile")
         # No line of an export lifts an owner's rule.
         outcome = evaluate(rules, replace(policy_request(classing, request), export=None))
         if isinstance(outcome, PolicyFault):
-            return Fault("policy_fault", f"{outcome.code} in the rules of {owner}")
+            return Fault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
         workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
     return tuple(workings)
 

@@ -40,9 +40,9 @@ def from_base64(text: str, size: int | None = None) -> bytes:
     try:
         data = base64.b64decode(text, validate=True)
     except ValueError as exc:
-        raise DecodeError(f"{text!r:.60} is not base64") from exc
+        raise DecodeError(f"{text!r:.60} is not valid base64") from exc
     if to_base64(data) != text or size not in (None, len(data)):
-        raise DecodeError(f"{text!r:.60} is not the base64 of {size or len(data)} bytes")
+        raise DecodeError(f"{text!r:.60} is not the canonical base64 encoding of {size or len(data)} bytes")
     return data
 
 
@@ -66,7 +66,7 @@ def parse_verifier(text: str) -> Verifier:
     """Raises: DecodeError: the text is not the verifier key of an Ed25519 key."""
     match = _VERIFIER.fullmatch(text)
     if match is None or not text.isprintable():
-        raise DecodeError("a verifier key has the form NAME+ID+KEY, with 8 hexadecimal digits as its ID")
+        raise DecodeError("a verifier key must have the format NAME+ID+KEY, where ID is 8 hex digits")
     data = from_base64(match[3])
     verifier = Verifier(match[1], data[0], PublicKey(suite=ED25519, value=data[1 : 2 + DIGEST_BYTES]))
     if verifier.type not in (SIGNS, COSIGNS) or key_problem(verifier.key):
@@ -131,17 +131,19 @@ class Note:
 def parse_note(data: bytes) -> Note:
     """Raises: DecodeError: the bytes are not a signed note, or are over its limits."""
     if len(data) > NOTE_BYTES_MAX:
-        raise DecodeError(f"a note has at most {NOTE_BYTES_MAX} bytes")
+        raise DecodeError(f"a signed note must be at most {NOTE_BYTES_MAX} bytes")
     try:
         text, gap, signatures = data.decode().rpartition("\n\n")
     except UnicodeDecodeError as exc:
-        raise DecodeError("a note is text in UTF-8") from exc
+        raise DecodeError("a signed note must be UTF-8 text") from exc
     matches = [_LINE.fullmatch(line) for line in signatures.split("\n")[:-1]]
     if not gap or _CONTROL.search(text) or not signatures.endswith("\n") or not all(matches):
-        raise DecodeError("a note is a text, an empty line, and a line for each signature")
+        raise DecodeError("a signed note must consist of its text, an empty line, and one line per signature")
     values = [(match[1], from_base64(match[2])) for match in matches if match]
     if len(values) > NOTE_LINES_MAX or any(len(value) <= _KEY_ID_BYTES for _, value in values):
-        raise DecodeError(f"a note has at most {NOTE_LINES_MAX} signatures, each after the ID of its key")
+        raise DecodeError(
+            f"a signed note can have at most {NOTE_LINES_MAX} signatures, each preceded by its key ID"
+        )
     return Note(f"{text}\n", tuple(Line(name, v[:_KEY_ID_BYTES], v[_KEY_ID_BYTES:]) for name, v in values))
 
 
@@ -161,7 +163,7 @@ def checkpoint_of(note: Note) -> Checkpoint:
     """Raises: DecodeError: the text of the note is not a checkpoint."""
     match = _CHECKPOINT.fullmatch(note.text)
     if match is None or int(match[2]) > INT_MAX:
-        raise DecodeError("a checkpoint has a line each for its origin, its size and its root")
+        raise DecodeError("a checkpoint must have one line each for its origin, size, and root hash")
     return Checkpoint(match[1], int(match[2]), from_base64(match[3], DIGEST_BYTES))
 
 

@@ -44,7 +44,8 @@ def parse_request(data: bytes) -> AddCheckpoint:
     match = _REQUEST.match(data)
     if match is None:
         raise DecodeError(
-            f"a request has the old size, at most {_HASHES_MAX} hashes, an empty line, and a note"
+            f"a request must consist of the old size, at most {_HASHES_MAX} hashes, an empty line, and a"
+            " signed note"
         )
     proof = tuple(from_base64(line, DIGEST_BYTES) for line in match[2].decode().split())
     return AddCheckpoint(int(match[1]), proof, data[match.end() :])

@@ -184,7 +184,7 @@ class Holdings:
         )
         is_early = now is not None and state.body.started > now + ASK_AHEAD_S
         if len(self._coming) >= EPOCHS_COMING_MAX:
-            raise VerificationError("epoch_early", "too many epochs before it have not begun", record.id)
+            raise VerificationError("epoch_early", "too many earlier epochs have not started yet", record.id)
         # Records of new members verify from now on. The epoch in force decides which records count.
         self.directory.admit_members(state.body.members, state.body.ballot_keys)
         (self._coming if is_early or self._coming else self._epochs).append(state)
@@ -214,7 +214,7 @@ class Holdings:
     @property
     def epoch(self) -> EpochState:
         if not self._epochs:
-            raise LocalProtocolError("no epoch is known yet")
+            raise LocalProtocolError("no epoch has been loaded yet")
         return self._epochs[-1]
 
     @property
@@ -226,7 +226,7 @@ class Holdings:
     def ballots(self) -> Ballots:
         """The ballots on the epoch after the newest one."""
         if self._ballots is None:
-            raise LocalProtocolError("no epoch is known yet")
+            raise LocalProtocolError("no epoch has been loaded yet")
         return self._ballots
 
     @property
@@ -451,16 +451,22 @@ class Holdings:
         size = len(record.record.body_bytes or b"")
         overrun = excess(record.body, self.edition, size) if self._examines else None
         if overrun is not None:
-            raise DecodeError(f"{overrun.count} {overrun.what} where the epoch's engines read {overrun.most}")
+            raise DecodeError(
+                f"`{overrun.what}` is {overrun.count}, but the epoch's engines support at most {overrun.most}"
+            )
         rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
         if rule := rule_beyond(rules, self.edition):
-            raise DecodeError(f"{rule}, which the epoch's engines do not know")
+            raise DecodeError(f"{rule}, which the epoch's engines do not support")
 
     def _header_problem(self, record: SignedRecord) -> VerificationError | None:
         if record.header.kind == "epoch":
-            return VerificationError("author_wrong", "an epoch is adopted, not admitted", record.id)
+            return VerificationError(
+                "author_wrong", "an epoch cannot be submitted as an ordinary record", record.id
+            )
         if not self._epochs or record.header.coalition != self.epoch.coalition:
-            return VerificationError("record_foreign", "of another coalition", record.id)
+            return VerificationError(
+                "record_foreign", "the record belongs to a different coalition", record.id
+            )
         return None
 
     def authorities_wanted(self) -> tuple[bytes, ...]:

@@ -136,7 +136,9 @@ class EpochDrafts:
         verify_proposed(newest, record)
         member = record.header.member
         if member not in newest.members:
-            raise VerificationError("author_wrong", f"{member} is no member and drafts no epoch", record.id)
+            raise VerificationError(
+                "author_wrong", f"{member} cannot draft an epoch because it is not a member", record.id
+            )
         both = merge_signatures(known.record, record) if known is not None else record
         merged = without_idle(newest, both)
         if known is not None and merged.signatures == known.record.signatures:

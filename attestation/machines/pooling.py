@@ -46,13 +46,20 @@ def is_withdrawn(holdings: Holdings, offer: OfferRecord) -> bool:
     return any("revokes" in record.record.kind.traits for record in holdings.adverse_about({offer.id}))
 
 
+def _describe_kind(record: OfferRecord | QuestionRecord) -> str:
+    return "query" if record.header.kind == "question" else "offer"
+
+
 def why_ended(holdings: Holdings, record: OfferRecord | QuestionRecord, t: int) -> str:
     """Why an offer or a question is not in force at t; empty if it is."""
     terms = tables_in_force(holdings).get(record.body.table)
     if terms is None or terms_digest(terms) != record.body.terms:
-        return f"the terms of {record.body.table} have changed since the {record.header.kind}"
+        return (
+            f"the table definition of {record.body.table} has changed since the {_describe_kind(record)} was"
+            " created"
+        )
     if t >= record.body.not_after:
-        return f"the {record.header.kind} has ended"
+        return f"the {_describe_kind(record)} has expired"
     return ""
 
 

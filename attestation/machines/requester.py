@@ -322,7 +322,7 @@ class Requester:
             raise error
         intent = self._holdings.get(event.intent.id, Intent)
         if intent is None:
-            raise LocalProtocolError("an intent that was filed here does not verify")
+            raise LocalProtocolError("an intent created by this node failed verification")
         known = self.tracked(intent.id)
         if known is not None:
             return (StandingChanged(intent.id, known.standing),)
@@ -358,7 +358,7 @@ class Requester:
         self._holdings.admit((event.attestation,))
         evidence = self._holdings.get(event.attestation.id)
         if evidence is None:
-            raise LocalProtocolError("evidence that was written here does not verify")
+            raise LocalProtocolError("evidence created by this node failed verification")
         other_offers = (record for record in tracked.offered if record.header.kind != "attestation")
         tracked.offered = (*other_offers, evidence)
         if tracked.standing == "asking" and not event.asks:

@@ -130,7 +130,7 @@ class TrackedIntent:
     def last_ask(self) -> VerifiedRecord[Ask]:
         """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
         if self.ask is None:
-            raise LocalProtocolError("an intent is settled that was never asked for")
+            raise LocalProtocolError("cannot settle an intent that has no vote request")
         return self.ask
 
 

@@ -167,27 +167,53 @@ class Voter:
         body = ask.body
         is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
         if not is_timely:
-            return (Decline(ask.id, "clock", f"t is {body.t - now} s from this clock"),)
+            return (
+                Decline(
+                    ask.id, "clock", f"the request time differs from this node's clock by {body.t - now} s"
+                ),
+            )
         self._forget_old_votes(now)
         earlier = self._votes.get((body.intent, body.t))
         if earlier is not None:
             answered_ask, vote = earlier
             if answered_ask != ask.id:
-                return (Decline(ask.id, "asked_twice", "another ask for this intent and t was answered"),)
+                return (
+                    Decline(
+                        ask.id,
+                        "asked_twice",
+                        "this node already voted on a different request with the same intent and time",
+                    ),
+                )
             # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
             return (StoreVote(body.intent, body.t, vote), SendVote(ask.id, vote))
         ready = self._started + START_MARGIN_S
         if body.t <= ready:
-            return (Decline(ask.id, "starting", f"this node votes on t after {ready}"),)
+            return (
+                Decline(
+                    ask.id,
+                    "starting",
+                    f"this node just started and only votes on requests timestamped after {ready}",
+                ),
+            )
         behind = self._members_to_read()
         if behind:
-            return (Decline(ask.id, "starting", f"records of {behind} members were not gone through yet"),)
+            return (
+                Decline(
+                    ask.id, "starting", f"this node has not finished syncing records from {behind} members"
+                ),
+            )
         case = self._case_or_decline(ask)
         if isinstance(case, Decline):
             return (case,)
         if ask.member != case.intent.member:
             # This is checked first, because a vote would use up this t for the organization that owns the intent.
-            return (Decline(ask.id, "ask_foreign", "an intent is asked for by its own organization"),)
+            return (
+                Decline(
+                    ask.id,
+                    "ask_foreign",
+                    "only the organization that created an intent can request votes on it",
+                ),
+            )
         judgement = judge(case)
         if isinstance(judgement, Fault):
             return (Decline(ask.id, judgement.code, judgement.detail),)
@@ -208,18 +234,24 @@ class Voter:
         """
         governance = self._holdings.governance()
         if governance is None:
-            return Decline(ask.id, "governance_missing", "taxonomy or policies of the epoch have not arrived")
+            return Decline(
+                ask.id,
+                "governance_missing",
+                "this node has not received the epoch's taxonomy or policies yet",
+            )
         epoch = governance.epoch
         if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
-            return Decline(ask.id, "epoch_other", f"this node is in epoch {epoch.number}")
+            return Decline(ask.id, "epoch_other", f"this node is on epoch {epoch.number}")
         has_committed_next_epoch = self._holdings.ballots.stated_by(self._author.member).lock is not None
         if has_committed_next_epoch:
             # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
             return Decline(
-                ask.id, "epoch_changing", f"this node has committed the epoch after {epoch.number}"
+                ask.id,
+                "epoch_changing",
+                f"this node has already committed to the successor of epoch {epoch.number}",
             )
         if ask.body.t < epoch.body.started:
-            return Decline(ask.id, "epoch_other", f"epoch {epoch.number} begins after t")
+            return Decline(ask.id, "epoch_other", f"epoch {epoch.number} starts after the request time")
         intent = self._holdings.get(ask.body.intent)
         relied, lacking = relied_on(ask.body, intent, self._holdings.get)
         # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
@@ -232,9 +264,11 @@ class Voter:
         if intent is None or missing:
             # With `lineage`, the ask also relies on its inputs' records without listing them, so more may be missing.
             ids_max = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
-            return Decline(ask.id, "records_missing", f"{len(missing)} records", missing[:ids_max])
+            return Decline(
+                ask.id, "records_missing", f"{len(missing)} records are missing", missing[:ids_max]
+            )
         if not is_a(intent, Intent):
-            return Decline(ask.id, "ask_unreadable", "the intent is no intent")
+            return Decline(ask.id, "ask_unreadable", "the request refers to a record that is not an intent")
         relied.pop(intent.id, None)
         return build_case(governance, self._holdings, intent, ask, relied)
 

@@ -197,15 +197,17 @@ def decline_of(
     if governance is None:
         return DeclineFrame("governance_missing")
     if (statement.coalition, statement.epoch) != (epoch.coalition, epoch.id):
-        return DeclineFrame("epoch_other", f"this node is in epoch {epoch.number}")
+        return DeclineFrame("epoch_other", f"this node is on epoch {epoch.number}")
     if not now < statement.not_after <= now + VOUCHER_S:
-        return DeclineFrame("clock", f"the voucher would end {statement.not_after - now} s from this clock")
+        return DeclineFrame(
+            "clock", f"by this node's clock, the voucher would expire in {statement.not_after - now} s"
+        )
     count = sum(len(crossing.versions) for crossing in crossings)
     entries = (crossing.entry(statement.to) for crossing in crossings)
     is_whole = count <= VOUCHED_MAX and statement.entries == tuple(entries)
     if not is_whole or statement.carrier not in epoch.members:
         return DeclineFrame(
-            "not_vouched", "the statement is not about these crossings, or its carrier is no member"
+            "not_vouched", "the statement does not match these transfers, or its carrier is not a member"
         )
     checker = VoucherChecker(holdings, governance, statement.carrier, now)
     findings = (checker.objection(crossing, statement.to) for crossing in crossings)

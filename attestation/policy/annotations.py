@@ -66,10 +66,12 @@ class Annotations:
             self._add_problem("id", "annotation_missing", "every rule needs an `@id`")
             return ""
         if _RULE_ID.fullmatch(value) is None:
-            what = "an id has 1 to 64 of a-z, 0-9, `.`, `_`, `-`, and begins with a letter or digit"
+            what = (
+                "an ID must be 1 to 64 characters (a-z, 0-9, `.`, `_`, `-`) and start with a letter or digit"
+            )
             self._add_problem("id", "id_malformed", what)
         elif value in taken:
-            self._add_problem("id", "id_twice", f"another rule has the id `{value}`")
+            self._add_problem("id", "id_twice", f"duplicate rule ID `{value}`")
         taken.add(value)
         return value
 
@@ -78,20 +80,22 @@ class Annotations:
         for name in self.given:
             if name not in ANNOTATIONS:
                 self._add_problem(
-                    name, "annotation_unknown", f"`@{name}` is unknown", nearest(name, ANNOTATIONS)
+                    name, "annotation_unknown", f"unknown annotation `@{name}`", nearest(name, ANNOTATIONS)
                 )
         if effect == "permit":
             for name in ANNOTATIONS[1:]:
                 if name in self.given:
-                    self._add_problem(name, "annotation_unwanted", f"a permit has no `@{name}`")
+                    self._add_problem(
+                        name, "annotation_unwanted", f"`@{name}` is not allowed on a permit rule"
+                    )
             return Effects()
         mode, reason = self._mode(), self._reason()
         if mode is None:
             return Effects()
         needs = (
-            self._terms("needs", "a defer")
+            self._terms("needs", "a defer rule")
             if mode is Mode.DEFER
-            else self._reject_if_given("needs", "a defer")
+            else self._reject_if_given("needs", "a defer rule")
         )
         return Effects(
             mode=mode,
@@ -116,12 +120,15 @@ class Annotations:
         choice = " | ".join(MODES)
         if value is None:
             self._add_problem(
-                "mode", "annotation_missing", "a forbid needs `@mode`, which says how far it goes", choice
+                "mode",
+                "annotation_missing",
+                "a forbid rule needs a `@mode` that specifies its outcome",
+                choice,
             )
             return None
         if value not in MODES:
             self._add_problem(
-                "mode", "mode_unknown", f"there is no mode `{value}`", nearest(value, MODES) or choice
+                "mode", "mode_unknown", f"unknown mode `{value}`", nearest(value, MODES) or choice
             )
             return None
         return Mode(value)
@@ -130,29 +137,37 @@ class Annotations:
         value = self.given.get("reason")
         if value is None:
             self._add_problem(
-                "reason", "annotation_missing", "a forbid needs `@reason`, a code that says why"
+                "reason",
+                "annotation_missing",
+                "a forbid rule needs a `@reason` that specifies its cause code",
             )
             return ""
         if _CODE.fullmatch(value) is None:
-            what = "a reason has to be a code: 1 to 64 of a-z, 0-9 and `_`, first a letter"
+            what = "a reason must be a code of 1 to 64 characters (a-z, 0-9, `_`) that starts with a letter"
             self._add_problem("reason", "reason_malformed", what)
         return value
 
     def _obliges(self, mode: Mode) -> tuple[Obligation, ...]:
         if mode is not Mode.RESTRICT:
-            self._reject_if_given("obliges", "a restrict")
+            self._reject_if_given("obliges", "a restrict rule")
             return ()
         if len(self.actions) != 1:
-            what = "the scope of a restrict names one action: a column left out, or an obligation"
+            what = (
+                "a restrict rule must apply to exactly one action: `include` to drop columns, or"
+                " `materialize` to add obligations"
+            )
             self._add_problem("mode", "restrict_actions", what, 'action == Action::"include"')
             return ()
         if self.actions == ("include",):
-            self._reject_if_given("obliges", 'a restrict on action == Action::"materialize"')
+            self._reject_if_given("obliges", 'a restrict rule with action == Action::"materialize"')
             return ()
-        terms = self._terms("obliges", "a restrict on materialize")
+        terms = self._terms("obliges", "a restrict rule on `materialize`")
         for code, parameters in terms:
             if code == "min_group_rows" and not _is_min_group_rows(parameters):
-                what = "min_group_rows has `rows`, an integer from 1, and perhaps `distinct` and `column` or `columns`"
+                what = (
+                    "min_group_rows requires `rows` (a positive integer), and optionally accepts `distinct`"
+                    " and either `column` or `columns`"
+                )
                 self._add_problem("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
@@ -160,7 +175,7 @@ class Annotations:
         value = self.given.get(name)
         if value is None:
             self._add_problem(
-                name, "annotation_missing", f"{whose} has `@{name}`", "code(name=value, ...); code"
+                name, "annotation_missing", f"{whose} needs `@{name}`", "code(name=value, ...); code"
             )
             return ()
         try:
@@ -171,7 +186,7 @@ class Annotations:
 
     def _reject_if_given(self, name: str, whose: str) -> Terms:
         if name in self.given:
-            self._add_problem(name, "annotation_unwanted", f"`@{name}` belongs to {whose}")
+            self._add_problem(name, "annotation_unwanted", f"`@{name}` is allowed only on {whose}")
         return ()
 
 
@@ -194,13 +209,13 @@ def parse_terms(text: str) -> Terms:
     for part in text.split(";"):
         match = _TERM.fullmatch(part)
         if match is None:
-            raise DecodeError(f"`{part.strip()}` is not a term")
+            raise DecodeError(f"`{part.strip()}` is not a valid term")
         term = (match["code"], _parameters(match["parameters"]))
         if term in terms:
             raise DecodeError(f"`{part.strip()}` is listed twice")
         terms.append(term)
     if len(terms) > TERMS_MAX:
-        raise DecodeError(f"more than {TERMS_MAX} terms")
+        raise DecodeError(f"too many terms (the limit is {TERMS_MAX})")
     return tuple(terms)
 
 
@@ -217,13 +232,13 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
                 if name in ("column", "columns", "distinct", "text") and value
                 else ""
             )
-            hint = f": write `{spelled}`" if _PARAMETER.fullmatch(spelled) else ""
-            raise DecodeError(f"`{part.strip()}` is not a parameter{hint}")
+            hint = f"; use `{spelled}` instead" if _PARAMETER.fullmatch(spelled) else ""
+            raise DecodeError(f"`{part.strip()}` is not a valid parameter{hint}")
         if match["name"] in parameters:
             raise DecodeError(f"the parameter `{match['name']}` is listed twice")
         parameters[match["name"]] = _value(match["value"])
     if len(parameters) > TERMS_MAX:
-        raise DecodeError(f"more than {TERMS_MAX} parameters")
+        raise DecodeError(f"too many parameters (the limit is {TERMS_MAX})")
     return dict(sorted(parameters.items()))
 
 
@@ -231,5 +246,5 @@ def _value(text: str) -> Parameter:
     if _INTEGER.fullmatch(text) is None:
         return text
     if len(text) > _INTEGER_CHARS_MAX or not INT_MIN <= int(text) <= INT_MAX:
-        raise DecodeError(f"`{text}` does not fit into 64 bits")
+        raise DecodeError(f"`{text}` does not fit in a 64-bit integer")
     return int(text)

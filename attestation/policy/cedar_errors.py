@@ -77,33 +77,33 @@ _SYNTAX: Final[tuple[tuple[re.Pattern[str], str, str, tuple[str, ...]], ...]] = 
     (
         re.compile(r"invalid policy effect: (\w+)"),
         "effect_unknown",
-        "`{}` is not permit or forbid",
+        "expected `permit` or `forbid`, got `{}`",
         ("permit", "forbid"),
     ),
     (
         re.compile(r"invalid policy condition: (\w+)"),
         "syntax",
-        "`{}` is not when or unless",
+        "expected `when` or `unless`, got `{}`",
         ("when", "unless"),
     ),
     (
         re.compile(r"invalid variable(?: in the policy scope)?: (\w+)"),
         "variable_unknown",
-        "`{}` is not a variable",
+        "unknown variable `{}`",
         ("principal", "action", "resource", "context"),
     ),
     (
         re.compile(r"`(\w+)` is not a valid method"),
         "operator_unsupported",
-        "`{}` is not a method of the rule language",
+        "the rule language does not support the method `{}`",
         ("contains", "containsAll", "containsAny", "isEmpty"),
     ),
-    (re.compile(r"`(\w+)` is not a valid function"), "operator_unsupported", "`{}` is not a function", ()),
-    (re.compile(r"duplicate annotation: @(\w+)"), "annotation_twice", "`@{}` is written twice", ()),
+    (re.compile(r"`(\w+)` is not a valid function"), "operator_unsupported", "unknown function `{}`", ()),
+    (re.compile(r"duplicate annotation: @(\w+)"), "annotation_twice", "duplicate annotation `@{}`", ()),
     (
         re.compile(r"integer (?:literal|parse error)()"),
         "integer_large",
-        "an integer has to fit into 64 bits with a sign",
+        "the number does not fit in a signed 64-bit integer",
         (),
     ),
 )
@@ -119,7 +119,7 @@ def syntax_problem(statement: RuleStatement, message: str) -> LocatedProblem:
             return token or _longest_number(statement), code, sentence.format(word), nearest(word, names)
     if message.startswith("unexpected"):
         token = _first_unexpected(statement)
-        return token, "syntax", f"`{token.text}` is not expected here", ""
+        return token, "syntax", f"unexpected `{token.text}`", ""
     return _first_quoted(statement, message) or statement.effect, "syntax", message, ""
 
 
@@ -173,7 +173,7 @@ def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
         sentence = f"{owner} has no attribute `{match[1]}`"
         token = _attribute(statement, match[1]) or statement.effect
         other = next((entity for entity, attributes in ATTRIBUTES.items() if match[1] in attributes), "")
-        hint = f"{other} has it" if other else nearest(match[1], ATTRIBUTES.get(owner, ()))
+        hint = f"it is an attribute of {other}" if other else nearest(match[1], ATTRIBUTES.get(owner, ()))
         return token, "attribute_unknown", sentence, hint
     for pattern, code, noun, names in (
         (_ACTION, "action_unknown", "action", _ACTIONS),
@@ -181,9 +181,14 @@ def _type_problem(statement: RuleStatement, message: str) -> LocatedProblem:
     ):
         if (match := pattern.search(message)) is not None:
             token = statement.find(match[1]) or statement.effect
-            return token, code, f"there is no {noun} `{match[1]}`", nearest(match[1], names)
+            return token, code, f"unknown {noun} `{match[1]}`", nearest(match[1], names)
     if _APPLIES in message:
-        return statement.effect, "scope_empty", "no action has this kind of principal and resource", ""
+        return (
+            statement.effect,
+            "scope_empty",
+            "no action applies to this combination of principal and resource types",
+            "",
+        )
     sentence = re.sub(r"^for policy `[^`]*`, ", "", message)[:NAME_BYTES_MAX]
     return _first_condition(statement), "type_wrong", sentence, ""
 

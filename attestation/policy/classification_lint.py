@@ -75,23 +75,30 @@ def _unmatched_doubt(index: int, pattern: str, namespaces: frozenset[str] | None
     if domain == "*" or (dotted if namespaces is None else domain in namespaces):
         if has_path:
             return None
-        message = f"{pattern} matches no asset: a pattern has a path behind the member's domain"
+        message = (
+            f"{pattern} does not match any asset, because a pattern needs a path after the member's domain"
+        )
         hint = f"{domain}/**"
     elif namespaces is None:
-        message = f"{pattern} begins with {domain}, which does not look like a member's domain"
+        message = f"{pattern} starts with {domain}, which does not look like a member's domain"
         if not has_path:
             message = (
-                f"{pattern} matches no asset: a pattern begins with a member's domain, or with * for any"
+                f"{pattern} does not match any asset, because a pattern must start with a member's domain,"
+                " or * for any member"
             )
         hint = f"*/{pattern}"
     else:
-        message = f"{pattern} matches no member's asset"
+        message = f"{pattern} does not match the assets of any member"
         near = nearest(domain, sorted(namespaces)).removesuffix("?") if has_path or dotted else ""
         if near:
             hint = f"{near}/{name.path or '**'}"
         elif not dotted:
             hint = f"*/{pattern}"
-    advice = f"did you mean {hint}?" if hint else f"members write in {_listed(sorted(namespaces or ()))}"
+    advice = (
+        f"did you mean {hint}?"
+        if hint
+        else f"the members' namespaces are {_listed(sorted(namespaces or ()))}"
+    )
     return Doubt(("assets", index, "pattern"), "pattern_unmatched", message, advice)
 
 
@@ -107,12 +114,15 @@ def _shadowed_doubt(
     if all(_entry_content(entry) == _entry_content(rule) for entry in holding):
         return None
     before = " and ".join(entry.pattern for entry in holding)
-    stands = "stands" if len(holding) == 1 else "stand"
     # The entry would apply to the assets of a member that joins later.
-    applies = "never applies" if wider is not None else "applies to no member's asset"
-    message = f"{rule.pattern} {applies}: {before} {stands} before it, for the same assets"
+    applies = "never applies" if wider is not None else "does not apply to any current member's assets"
+    message = f"{rule.pattern} {applies}, because the same assets are matched earlier by {before}"
     same = holding[0].pattern == rule.pattern
-    hint = "keep one of the two entries" if same else f"put the entry of {rule.pattern} first"
+    hint = (
+        "remove one of the two entries"
+        if same
+        else f"move the entry for {rule.pattern} up so that it comes first"
+    )
     return Doubt(("assets", index, "pattern"), "pattern_behind", message, hint)
 
 
@@ -174,17 +184,20 @@ def _column_doubts(index: int, rule: AssetRule) -> Iterator[Doubt]:
         before = classes.get(column.name, column.column_class)
         if before != column.column_class:
             message = (
-                f"{column.name} of {rule.pattern} is listed twice: it is {column.column_class}, not {before}"
+                f"the column {column.name} of {rule.pattern} is listed twice, and its class will be"
+                f" {column.column_class}, not {before}"
             )
-            yield Doubt(("assets", index, "columns"), "column_twice", message, "keep one of the two entries")
+            yield Doubt(
+                ("assets", index, "columns"), "column_twice", message, "remove one of the two entries"
+            )
         classes[column.name] = column.column_class
     for name in classes:
         if name.startswith("*") or name.endswith("*"):
-            message = f"{name} of {rule.pattern} is read as the whole name of a column"
-            hint = "list each column: only `column_classes` has wildcards"
+            message = f"{name} in {rule.pattern} is treated as a literal column name"
+            hint = "list each column, or use `column_classes`, which supports wildcards"
             yield Doubt(("assets", index, "columns"), "column_wildcard", message, hint)
     if rule.rows_by and classes and rule.rows_by not in classes:
-        message = f"no column {rule.rows_by} is listed for {rule.pattern}"
+        message = f"the column {rule.rows_by} is not listed for {rule.pattern}"
         yield Doubt(("assets", index, "rows_by"), "unknown_column", message, _hint(rule.rows_by, classes))
 
 
@@ -199,15 +212,19 @@ def _class_doubts(policy: Policy, policies: Iterable[Policy], rules: list[AssetR
         wrong = next((above for above in classes_above([rule.data_class], {}) if above in data), "")
         if wrong:
             meant = data[wrong] + rule.data_class[len(wrong) :]
-            message = f"no rule names the class {rule.data_class} of {rule.pattern}"
+            message = f"no rule refers to {rule.data_class}, the data class of {rule.pattern}"
             yield Doubt(("assets", index, "data_class"), "unknown_class", message, f"did you mean {meant}?")
         for column in rule.columns:
             if column.column_class in columns:
-                message = f"no rule names the class {column.column_class} of this column of {rule.pattern}"
+                message = (
+                    f"no rule refers to {column.column_class}, the class of this column in {rule.pattern}"
+                )
                 hint = f"did you mean {columns[column.column_class]}?"
                 yield Doubt(("assets", index, "columns", column.name), "unknown_class", message, hint)
         for name in sorted({column.column_class for column in rule.column_classes} & columns.keys()):
-            message = f"no rule names the class {name} in column_classes of {rule.pattern}"
+            message = (
+                f"no rule refers to the class {name}, which is used in the column_classes of {rule.pattern}"
+            )
             yield Doubt(
                 ("assets", index, "pattern"), "unknown_class", message, f"did you mean {columns[name]}?"
             )
@@ -248,7 +265,7 @@ def _purpose_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
     for index, purpose in enumerate(policy.purposes):
         for name in purpose.columns:
             if name not in known and (whole or _near(name, known)):
-                message = f"no asset lists a column {name}"
+                message = f"the column {name} is not listed for any asset"
                 yield Doubt(("purposes", index, "columns"), "unknown_column", message, _hint(name, known))
 
 
@@ -256,7 +273,7 @@ def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
     """Seals and releases of a data class that no asset has, and releases behind others that fit the same."""
     classes = sorted({rule.data_class for rule in rules})
     for wanted in (seal for seal in policy.sealed if not any(class_within(name, seal) for name in classes)):
-        message = f"no asset has the data class {wanted}, so nothing is sealed by it"
+        message = f"no asset has the data class {wanted}, so this entry does not seal anything"
         yield Doubt(("sealed",), "unknown_class", message, nearest(wanted, classes))
     for index, release in enumerate(policy.releases):
         wanted = release.data_class
@@ -267,10 +284,14 @@ def _release_doubts(policy: Policy, rules: list[AssetRule]) -> Iterator[Doubt]:
             everybody = EVERYBODY in before.recipients or set(release.recipients) <= set(before.recipients)
             if everybody and class_within(wanted, before.data_class):
                 message = (
-                    f"this release of {wanted} never applies: one of {before.data_class} stands before it"
+                    f"this release of {wanted} never applies, because an earlier release of"
+                    f" {before.data_class} takes precedence"
                 )
                 yield Doubt(
-                    ("releases", index, "data_class"), "release_behind", message, "put this one first"
+                    ("releases", index, "data_class"),
+                    "release_behind",
+                    message,
+                    "move this release above the other one",
                 )
                 break
 
@@ -285,7 +306,7 @@ def _near(name: str, known: Iterable[str]) -> str:
 
 def _hint(name: str, known: Collection[str]) -> str:
     near = _near(name, known)
-    return f"did you mean {near}?" if near else f"there are {_listed(list(known))}"
+    return f"did you mean {near}?" if near else f"known columns: {_listed(list(known))}"
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -143,8 +143,8 @@ def count_doubt(
     text = f"the column {column_as_written(column)} looks like a count"
     hint = f"min_count(column={column_in_term(column)}, least={least})"
     if obligation.code == MIN_COUNT:
-        return "count_not_compared", f"{text}, too, and no rule compares it: {hint}", hint
-    message = f"{text}, and min_group_rows counts the rows of the table instead: {hint} compares the number in each row"
+        return "count_not_compared", f"{text}, but no rule checks it. Add {hint}", hint
+    message = f"{text}, but min_group_rows counts table rows. To check the count in each row, use {hint}"
     return "rows_counted", message, hint
 
 
@@ -174,8 +174,11 @@ def person_doubt(
     naming = f"columns={several}" if several else f"column={column_in_term(_column(obligation))}"
     parameters = f"{naming}, rows={obligation.parameters['rows']}"
     hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
-    text = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
-    return "persons_not_counted", f"{text}: {hint} counts persons", hint
+    text = (
+        f"the column {name} appears to identify individuals, but min_group_rows counts rows, so a group"
+        " could be a single person"
+    )
+    return "persons_not_counted", f"{text}. To count individuals, use {hint}", hint
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,14 +258,20 @@ def _doubts_of(duty: RuleObligation, by_entry: Mapping[int, Sequence[Obligation]
     grouping = _grouping(duty.obligation)
     if duty.obligation.code == MIN_GROUP_ROWS and not grouping:
         what = (
-            f"`{entry.pattern}` names no column that groups its rows, so this rule refuses everything there"
+            f"`{entry.pattern}` does not specify a column to group rows by, so this rule refuses every step"
+            " that writes it"
         )
-        hint = f"rows_by in the policy file, or min_group_rows(column=COLUMN, rows={parameters['rows']})"
+        hint = (
+            f"set rows_by in the policy file, or use min_group_rows(column=COLUMN, rows={parameters['rows']})"
+        )
         yield "rows_by_unset", what, hint
     for name in (*grouping, _column(duty.obligation, "distinct")):
         if not name or not listed or name.casefold() in map(str.casefold, listed):
             continue
-        what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"
+        what = (
+            f"`{entry.pattern}` does not list the column `{name}`, and a step is refused if its table has no"
+            " such column"
+        )
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])
         if duty.obligation.code == MIN_COUNT:
             return

@@ -106,19 +106,19 @@ class PolicyFault:
 
 def _check(holds: bool, what: str) -> None:  # noqa: FBT001  # an assertion that is never left out
     if not holds:
-        raise LocalProtocolError(f"a policy request with {what}")
+        raise LocalProtocolError(f"invalid policy request: {what}")
 
 
 def _check_names(what: str, names: Iterable[object], names_max: int = SETS_MAX) -> None:
     count = 0
     for name in names:
         count += 1
-        _check(type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{what}` of no name")
-    _check(count <= names_max, f"more than {names_max} `{what}`")
+        _check(type(name) is str and len(name) <= NAME_BYTES_MAX, f"`{what}` is not a valid name")
+    _check(count <= names_max, f"`{what}` has more than {names_max} entries")
 
 
 def _check_int(what: str, value: object, most: int) -> None:
-    _check(type(value) is int and 0 <= value <= most, f"`{what}` of {value!r}")
+    _check(type(value) is int and 0 <= value <= most, f"`{what}` is out of range: {value!r}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +137,9 @@ class ColumnFacts:
     followed: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
-        _check(type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` of no name")
+        _check(type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` is not a valid name")
         _check_names("column", (self.column_class,))
-        _check(type(self.named) is bool, "`named` of no truth value")
+        _check(type(self.named) is bool, "`named` is not a boolean")
 
     def classes(self) -> set[str]:
         return {self.column_class, *(name for name, _ in self.followed)}
@@ -162,7 +162,7 @@ class CodeFacts:
     reviews: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        _check(type(self.by_agent) is bool, "`code_by_agent` of no truth value")
+        _check(type(self.by_agent) is bool, "`code_by_agent` is not a boolean")
         _check_names("code_authors", self.authors)
         _check_names("code_reviewers", self.reviewers)
         _check_names("code_reviewer_members", self.reviewer_members)
@@ -223,7 +223,7 @@ class ContextFacts:
             self.input_vouched,
         )
         for value in truths:
-            _check(type(value) is bool, "a truth value that is none")
+            _check(type(value) is bool, "a context flag is not a boolean")
         _check_names("approvals", self.approvals)
         _check_names("input_checks", self.input_checks)
         _check_names("input_classes", self.input_classes)
@@ -275,14 +275,14 @@ class PolicyRequest:
 
     def __post_init__(self) -> None:
         _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
-        _check(self.kind in _KINDS, f"`kind` of {self.kind!r}")
+        _check(self.kind in _KINDS, f"unknown `kind` {self.kind!r}")
         _check_names("classes", self.classes)
         _check_names("class_parents", self.class_parents.keys())
         _check_names("class_parents", self.class_parents.values())
         _check_names("data_classes", self.data_classes)
         _check_names("delegators", self.delegators, CHAIN_MAX)
         _check_int("items", self.items, ITEMS_MAX)
-        _check(self.items >= 1, "no item")
+        _check(self.items >= 1, "no items")
         _check(len(self.columns) <= COLUMNS_MAX, f"more than {COLUMNS_MAX} columns")
 
 
@@ -408,7 +408,7 @@ def engine_problem(release: str) -> EngineError | None:
     """The error if a release of the engine may not be used, or None."""
     if release.startswith(f"{ENGINE}."):
         return None
-    return EngineError("policy_engine_unknown", f"Cedar {release} where {ENGINE} is wanted")
+    return EngineError("policy_engine_unknown", f"expected Cedar {ENGINE}, found {release}")
 
 
 # From the engine's answers to an outcome
@@ -649,7 +649,9 @@ def _satisfied(
     ]
     answers = _cedarpy.is_authorized_batch(requests, part.policies, _entities(entities))
     if len(answers) != len(resources):
-        raise EngineError("policy_no_decision", f"{len(answers)} answers to {len(resources)} questions")
+        raise EngineError(
+            "policy_no_decision", f"Cedar returned {len(answers)} results for {len(resources)} requests"
+        )
     return tuple(_rules_in_answer(part, answer) for answer in answers)
 
 
@@ -667,5 +669,7 @@ def _rules_in_answer(part: Slice, answer: Any) -> tuple[Rule, ...]:
     positions = sorted(int(reason.removeprefix("policy")) for reason in reasons)
     satisfied = tuple(part.rules[position] for position in positions)
     if [rule.id for rule in satisfied] != [ids[f"policy{position}"] for position in positions]:
-        raise EngineError("policy_engine_failed", "the engine knows the rules by other positions")
+        raise EngineError(
+            "policy_engine_failed", "Cedar returned rule positions that do not match the rule IDs"
+        )
     return satisfied

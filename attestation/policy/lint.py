@@ -98,8 +98,8 @@ class _Assumptions:
 
 def _unpermitted(written: tuple[ParsedRule, ...]) -> Iterator[LintProblem]:
     for action, what in (
-        ("materialize", "no rule permits materialize, so everything is refused"),
-        ("include", "no rule permits include, so every table with declared columns is refused"),
+        ("materialize", "no rule permits `materialize`, so every step is refused"),
+        ("include", "no rule permits `include`, so every table with declared columns is refused"),
     ):
         if not any(parsed.rule.effect == "permit" and action in parsed.rule.actions for parsed in written):
             hint = "permit (principal, action, resource);"
@@ -134,8 +134,10 @@ def _columns_optional(examined: ParsedRules, known: _Assumptions) -> Iterator[Li
         ]
         bare = [asset for asset in picked if not asset.classed()]
         if bare and (len(picked) < len(assets) or len(bare) == len(picked)):
-            what = f"an output of `{bare[0].pattern}` that declares no columns escapes this rule on columns"
-            hint = "refuse `materialize` when { context.columns == 0 }, or class the asset's columns"
+            what = f"an output of `{bare[0].pattern}` bypasses this column rule if it declares no columns"
+            hint = (
+                "refuse `materialize` when { context.columns == 0 }, or assign classes to the asset's columns"
+            )
             problem = positions.problem(rule.statement.effect.offset, "columns_optional", what, hint)
             yield replace(problem, severity="warning")
             return
@@ -172,8 +174,14 @@ def _nothing_left(examined: ParsedRules, known: _Assumptions) -> Iterator[LintPr
             withholding.add(next(certain, -1))
         if withholding and -1 not in withholding:
             who = "this rule withholds" if len(withholding) == 1 else "this rule and others withhold"
-            what = f"`{asset.pattern}`: {who} every column that the policy lists, so nothing is left"
-            token, hint = rules[max(withholding)].statement.effect, "give a column another class"
+            what = (
+                f"`{asset.pattern}`: {who} every column listed in the policy, so the output would have no"
+                " columns"
+            )
+            token, hint = (
+                rules[max(withholding)].statement.effect,
+                "assign a different class to at least one column",
+            )
             problem = examined.positions.problem(token.offset, "nothing_left", what, hint)
             yield replace(problem, severity="warning")
 
@@ -236,11 +244,15 @@ class _Doubts:
             return any(possible(premises[action], self._written.policy) for action in actions)
 
         if not ever(self._known.language):
-            self._warn(effect, "never_satisfied", "no request satisfies this rule")
+            self._warn(effect, "never_satisfied", "this rule can never match a request")
         elif all(problem.code != "name_unpublished" for problem in self._problems) and not ever(
             self._known.published
         ):
-            self._warn(effect, "never_satisfied", "with this classification, no request satisfies this rule")
+            self._warn(
+                effect,
+                "never_satisfied",
+                "with the policy's current asset and column classes, this rule can never match a request",
+            )
 
     # Names
 
@@ -250,10 +262,13 @@ class _Doubts:
         for obligation in effects.obliges:
             known = (*OBLIGATIONS, *VALUE_OBLIGATIONS)
             if obligation.code not in known:
-                what = f"this version cannot meet the obligation `{obligation.code}`"
+                what = f"this version of Comity does not support the obligation `{obligation.code}`"
                 self._warn(values["obliges"], "obligation_unknown", what, nearest(obligation.code, known))
             elif obligation.code == "min_count" and not is_min_count(obligation.parameters):
-                what = "min_count has `column`, and `least`, an integer from 1: no step can meet this"
+                what = (
+                    "no step can meet this obligation, because min_count requires `column` and `least` (a"
+                    " positive integer)"
+                )
                 column = column_in_term(
                     column_as_written(str(obligation.parameters.get("column", "persons")))
                 )
@@ -267,7 +282,10 @@ class _Doubts:
                 self._check_review(need, values["needs"])
             fact = LIFTED_BY.get(need.code, "")
             if fact and fact not in self._written.rule.facts:
-                what = f"the rule defers for ever: it does not read `context.{fact}`, so this need changes nothing"
+                what = (
+                    f"this rule defers forever: it never checks `context.{fact}`, so meeting the requirement"
+                    " has no effect"
+                )
                 hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
                 self._warn(values["needs"], "need_without_effect", what, hint)
             elif fact == "approvals":
@@ -283,7 +301,7 @@ class _Doubts:
                 what = f"`{CODE_REVIEW}` has no parameter `{name}`"
                 self._warn(needs, "need_without_effect", what, nearest(name, kinds) or "class | member")
         if not REVIEW_FACTS & self._written.rule.facts:
-            what = "the rule defers for ever: it reads no fact about reviews, so this need changes nothing"
+            what = "this rule defers forever: it never checks for code reviews, so a review has no effect"
             hint = "unless { context.code_reviewer_members.contains(principal.member) }"
             self._warn(needs, "need_without_effect", what, hint)
 
@@ -297,7 +315,10 @@ class _Doubts:
             return
         if any("isEmpty" in part for body in bodies for part in parts(body)):
             return
-        what = f"this approval changes nothing: the rule reads approvals of {', '.join(sorted(read))}, not of {name}"
+        what = (
+            f"this approval has no effect: the rule checks for approvals from {', '.join(sorted(read))}, not"
+            f" from {name}"
+        )
         self._warn(needs, "need_without_effect", what, f"approval(class={min(read)})")
 
     def _check_refusal(self) -> None:
@@ -306,7 +327,7 @@ class _Doubts:
         if rule.effect == "permit" or not rule.unconditional or rule.effects.mode is Mode.DEFER:
             return
         if rule.effects.mode is Mode.REFUSE and "materialize" in rule.actions:
-            self._warn(effect, "refuses_everything", "this rule refuses everything")
+            self._warn(effect, "refuses_everything", "this rule refuses every step")
         elif rule.effects.mode is Mode.REFUSE or rule.actions == ("include",):
             what = "this rule refuses every output with declared columns"
             self._warn(effect, "refuses_everything", what, 'when { resource.column_class == "CLASS" }')
@@ -350,19 +371,19 @@ class _Doubts:
         hint = next((hint for kind in kinds if (hint := self._names.nearest(kind, text))), "")
         if not any(fits(kind, text) for kind in kinds):
             if word.where in (*ENTITIES, "class"):
-                self._warn(word.token, "name_unpublished", f"no name can be `{text}`", hint)
+                self._warn(word.token, "name_unpublished", f"`{text}` is not a valid name", hint)
                 return True
-            verb = "contains" if word.where in SETS else "is"
-            self._warn(word.token, "comparison_constant", f"`{word.where}` never {verb} `{text}`", hint)
+            verb = "contain" if word.where in SETS else "be"
+            self._warn(word.token, "comparison_constant", f"`{word.where}` can never {verb} `{text}`", hint)
             return True
-        self._warn(word.token, "name_unpublished", f"nothing has the name `{text}`", hint)
+        self._warn(word.token, "name_unpublished", f"unknown name `{text}`", hint)
         return False
 
     def _check_like(self, part: Expression) -> bool:
         name, pattern = attribute(part["like"]["left"]), like_pattern(part)
         token, text = self._places.of(part), "".join("*" if c is None else c for c in pattern)
         if None not in pattern:
-            what = "`like` without `*` is a comparison with the whole text"
+            what = "`like` without `*` matches only the exact string"
             self._warn(token, "like_without_wildcard", what, f'== "{text}" or like "{text}*"')
         if name not in TEXTS:
             return False
@@ -372,7 +393,7 @@ class _Doubts:
             TEXTS[name], pattern
         ):
             hint = self._names.nearest(TEXTS[name], text)
-            self._warn(token, "name_unpublished", f"no name is like `{text}`", hint)
+            self._warn(token, "name_unpublished", f"no known name matches `{text}`", hint)
         return False
 
     # Conditions that have the same value for every request
@@ -381,7 +402,7 @@ class _Doubts:
         values = {constant(self._known.language[action], atom) for action in self._written.rule.actions}
         if len(values) == 1 and None not in values:
             what, limits = (
-                f"{_quote(atom)} {'always' if values.pop() else 'never'} holds",
+                f"{_quote(atom)} is always {'true' if values.pop() else 'false'}",
                 self._why_constant(atom),
             )
             self._warn(self._places.of(atom), "comparison_constant", f"{what}: {limits}" if limits else what)
@@ -390,15 +411,15 @@ class _Doubts:
         """Why an atom is constant, by the attributes in it."""
         names = {attribute(part) for part in parts(atom)} - {""}
         if names == {"member", "writer"}:
-            return "the writer of an output is the organization of who asks"
+            return "an output's writer is always the requester's organization"
         if names == {"columns"} and self._written.rule.actions == ("include",):
-            return "include is asked of declared columns only, so there is one at least"
+            return "`include` is evaluated only for declared columns, so there is always at least one column"
         if len(names) != 1:
             return ""
         (name,) = names
         if name in INTEGERS:
-            return f"`{name}` is {INTEGERS[name][0]} to {INTEGERS[name][1]}"
-        return f"`{name}` is {' or '.join(CHOICES[name])}" if name in CHOICES else ""
+            return f"`{name}` ranges from {INTEGERS[name][0]} to {INTEGERS[name][1]}"
+        return f"`{name}` can only be {' or '.join(CHOICES[name])}" if name in CHOICES else ""
 
 
 LIFTED_BY: Final[Mapping[str, str]] = {

@@ -66,7 +66,10 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
         return
     known = names.column_classes
     if known is not None and "class" in parameters and parameters["class"] not in known:
-        text = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
+        text = (
+            f"the policy does not assign the class `{parameters['class']}` to any column, so {code} has no"
+            " effect"
+        )
         yield "obligation_malformed", text, nearest(str(parameters["class"]), sorted(known))
         return
     entry = duty.entry[1] if duty.entry is not None else None
@@ -79,11 +82,14 @@ def _doubts_of(duty: RuleObligation, names: PolicyNames) -> Iterator[DoubtText]:
         return
     lacking = [name for name in columns if name.casefold() not in classes]
     if classes and (not columns or (lacking and (code in CONDITIONS or lacking == columns))):
-        what = f"`{lacking[0]}`" if lacking else f"of the class `{parameters['class']}`"
-        result = "every step there is refused" if code in CONDITIONS else "nothing is replaced there"
-        yield "unknown_column", f"`{entry.pattern}` lists no column {what}: {result}", ""
+        what = f"`{lacking[0]}`" if lacking else f"with the class `{parameters['class']}`"
+        result = "every step that writes it is refused" if code in CONDITIONS else "nothing in it is masked"
+        yield "unknown_column", f"`{entry.pattern}` does not list a column {what}, so {result}", ""
     if code in LISTS and entry is _entry_of(asset_spelled(str(amount)), names):
-        text = f"this rule can apply to the list `{amount}` itself, which then cannot be made"
+        text = (
+            f"this rule can apply to the list `{amount}` itself, which would prevent the list from being"
+            " materialized"
+        )
         yield "list_of_itself", text, ""
 
 
@@ -109,5 +115,8 @@ def _guessable_doubts(name: str, column_class: str) -> Iterator[DoubtText]:
     if how is not None or column_class == "quasi_identifier":
         column = next(for_columns({}, [name])).get("columns", "COLUMN")
         better = f"coarser(columns={column}, {how})" if how else f"fixed(columns={column})"
-        text = f"`{name}` has few possible values, so a reader can guess them from their pseudonyms: use {better}"
+        text = (
+            f"`{name}` has few possible values, so a reader could guess them from their pseudonyms. Use"
+            f" {better} instead"
+        )
         yield "pseudonym_guessable", text, better

@@ -176,7 +176,9 @@ def read_statements(text: str) -> RuleStatements:
     """Cut a text into rules, within the bounds. Linear in the length; never raises."""
     positions = Positions(text[: TEXT_BYTES_MAX + 1])
     if len(text) > TEXT_BYTES_MAX or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES_MAX:
-        return _rejected_text(positions, 0, "text_too_long", f"more than {TEXT_BYTES_MAX} bytes")
+        return _rejected_text(
+            positions, 0, "text_too_long", f"the rules are larger than {TEXT_BYTES_MAX} bytes"
+        )
     bad = _FORBIDDEN.search(text)
     if bad is not None:
         what = f"the character U+{ord(bad.group()):04X} is not allowed in a policy"
@@ -202,23 +204,23 @@ class _Counts:
         text = token.text
         if text == "has" and (not self.tokens or self.tokens[-1].text != "."):
             # `has a.b.c` takes time quadratic in its length. Nobody needs it, because every attribute always exists.
-            return "operator_unsupported", "every attribute always exists, so the language has no `has`"
+            return "operator_unsupported", "`has` is not supported, because every attribute always exists"
         self.tokens.append(token)
         if len(self.tokens) > RULE_TOKENS_MAX:
-            return "rule_too_long", f"a rule of more than {RULE_TOKENS_MAX} words and signs"
+            return "rule_too_long", f"the rule has more than {RULE_TOKENS_MAX} tokens"
         self.unary = self.unary + 1 if text in ("!", "-") else 0
         if self.unary > UNARY_RUN_MAX:
-            return "unary_run_long", f"more than {UNARY_RUN_MAX} `{text}` in a row"
+            return "unary_run_long", f"more than {UNARY_RUN_MAX} consecutive `{text}` operators"
         if text == "if":
             self.conditionals += 1
             if self.conditionals > CONDITIONALS_MAX:
-                return "conditionals_many", f"more than {CONDITIONALS_MAX} `if` in one rule"
+                return "conditionals_many", f"more than {CONDITIONALS_MAX} `if` expressions in one rule"
         elif text in ("(", "[", "{"):
             self.open.append(token)
             if len(self.open) > BRACKETS_DEEP_MAX:
-                return "brackets_deep", f"more than {BRACKETS_DEEP_MAX} brackets open at once"
+                return "brackets_deep", f"brackets are nested more than {BRACKETS_DEEP_MAX} levels deep"
         elif text in _CLOSES and (not self.open or self.open.pop().text != _CLOSES[text]):
-            return "brackets_unbalanced", f"`{text}` closes no bracket"
+            return "brackets_unbalanced", f"`{text}` has no matching opening bracket"
         return None
 
 
@@ -230,7 +232,7 @@ def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
         match = _TOKEN.match(text, offset)
         if match is None:
             quote = text[offset] == '"'
-            what = "this string does not end on its line" if quote else f"`{text[offset]}` means nothing here"
+            what = "unterminated string" if quote else f"unexpected character `{text[offset]}`"
             return _rejected_text(positions, offset, "string_open" if quote else "character_unexpected", what)
         offset = match.end()
         if match.lastgroup == "space":
@@ -243,17 +245,19 @@ def _split_into_rules(text: str, positions: Positions) -> RuleStatements:
             statements.append(_statement(text, rule.tokens))
             rule = _Counts()
             if len(statements) > RULES_MAX:
-                return _rejected_text(positions, token.offset, "rules_many", f"more than {RULES_MAX} rules")
+                return _rejected_text(
+                    positions, token.offset, "rules_many", f"too many rules (the limit is {RULES_MAX})"
+                )
     problems: tuple[LintProblem, ...] = ()
     if rule.open:
         opened = rule.open[-1]
         problems = (
-            positions.problem(opened.offset, "brackets_unbalanced", f"`{opened.text}` is not closed"),
+            positions.problem(opened.offset, "brackets_unbalanced", f"`{opened.text}` is never closed"),
         )
     elif rule.tokens:
         last = rule.tokens[-1]
-        what = "the last rule does not end"
-        problems = (positions.problem(last.offset, "rule_open", what, "write `;` at its end"),)
+        what = "the last rule is not terminated"
+        problems = (positions.problem(last.offset, "rule_open", what, "add `;` at the end"),)
     return RuleStatements(tuple(statements), problems, positions)
 
 
@@ -317,7 +321,9 @@ class _DeepStack:
                 finally:
                     threading.stack_size(before)
             except (ValueError, RuntimeError) as exc:
-                raise EngineError("policy_stack_missing", f"no thread with a deep stack: {exc}") from exc
+                raise EngineError(
+                    "policy_stack_missing", f"cannot start a thread with a large enough stack: {exc}"
+                ) from exc
             self._started = True
 
     def _serve(self) -> None:

@@ -174,7 +174,7 @@ def compile_rules(text: str) -> CompiledRules:
         return compiled
     listed = "; ".join(str(problem) for problem in compiled[:REPORTED_MAX])
     more = f"; and {len(compiled) - REPORTED_MAX} more" if len(compiled) > REPORTED_MAX else ""
-    raise DecodeError(f"policy rules: {listed}{more}")
+    raise DecodeError(f"invalid policy rules: {listed}{more}")
 
 
 @functools.lru_cache(maxsize=COMPILED_MAX)
@@ -213,7 +213,9 @@ def _slice(rules: tuple[Rule, ...], action: Action) -> Slice:
         text = "\n".join(rule.policy for rule in applying)
         policies = engine_call(lambda: cedarpy.PolicySet.from_str(text))
         if len(policies) != len(applying):
-            raise EngineError("policy_engine_failed", f"{len(policies)} policies of {len(applying)} rules")
+            raise EngineError(
+                "policy_engine_failed", f"Cedar parsed {len(policies)} policies from {len(applying)} rules"
+            )
     facts = frozenset[str]().union(*(rule.facts for rule in applying))
     return Slice(rules=applying, policies=policies, facts=facts)
 
@@ -282,13 +284,17 @@ class _Examination:
             self.problems.append(syntax_problem(statement, parsed))
             return None
         if parsed["templates"]:
-            self.problems.append((statement.effect, "template_unsupported", "a rule cannot have slots", ""))
+            self.problems.append(
+                (statement.effect, "template_unsupported", "template slots are not supported in rules", "")
+            )
             return None
         (policy,) = parsed["staticPolicies"].values()
         checked = engine_call(lambda: _cedarpy.validate_policies(statement.text, _schema()))
         self.problems.extend(type_problems(statement, [error.error for error in checked.errors]))
         if not checked.validation_passed and not checked.errors:
-            self.problems.append((statement.effect, "type_wrong", "this does not fit the vocabulary", ""))
+            self.problems.append(
+                (statement.effect, "type_wrong", "the rule does not match Comity's Cedar schema", "")
+            )
         reading = RuleReads()
         reading.of(policy)
         for code, word in reading.unsupported:
@@ -334,9 +340,11 @@ def _is_unconditional(policy: dict[str, Any]) -> bool:
 
 
 _UNSUPPORTED: Final = {
-    "column_named": "columns are known only by their facts, so a rule cannot name one",
-    "context_whole": "rules can read only the attributes of the context, not the context itself",
-    "operator_unsupported": "`{}` is not part of the rule language",
+    "column_named": (
+        "a rule can match columns only by their attributes and cannot refer to a specific column"
+    ),
+    "context_whole": "a rule can read attributes of `context`, but not `context` as a whole",
+    "operator_unsupported": "the rule language does not support `{}`",
 }
 
 
@@ -375,7 +383,7 @@ class RuleReads:
             if "__entity" in operands:
                 self._entity(operands["__entity"])
             else:
-                self.unsupported.append(("operator_unsupported", "a value of this kind"))
+                self.unsupported.append(("operator_unsupported", "this type of value"))
             return ()
         if operator == "Var":
             if operands == "context":

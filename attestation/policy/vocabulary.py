@@ -128,9 +128,12 @@ _SHAPES: Final[Mapping[Kind, tuple[str, ...]]] = {
     "subject": ("spiffe://*/*",),
 }
 _WANTED: Final[Mapping[Kind, str]] = {
-    "asset": "the whole id: its writer's domain, then its path, as in clinic.example/released",
-    "check": "the path of an asset and the name of its check, as in released:row_count",
-    "subject": "a SPIFFE id, as in spiffe://clinic.example/operator/7f3a",
+    "asset": (
+        "use the full asset ID, which is the member's domain followed by the path, such as"
+        " clinic.example/released"
+    ),
+    "check": "use the asset path and the check name, such as released:row_count",
+    "subject": "use a SPIFFE ID, such as spiffe://clinic.example/operator/7f3a",
 }
 
 

@@ -89,12 +89,21 @@ class Agent:
             state = credential_state(core, credential, {}, core.clock.now())["state"]
             if state == "suspended":
                 until = suspended_until(core, credential)
-                ends = f"until {date_of(until)}" if until else "or has been narrowed"
-                hint = "ask again then" if until else "ask once more, then tell the person for whom you work"
-                raise Refused("agent_suspended", f"{self.subject} is suspended, {ends}", 403, hint)
+                ends = f"until {date_of(until)}" if until else "or its credential was narrowed"
+                hint = (
+                    "Try again after the suspension ends."
+                    if until
+                    else "Retry once. If the call still fails, tell the person you are working for."
+                )
+                raise Refused("agent_suspended", f"{self.subject} is suspended {ends}.", 403, hint)
             if state != "in force":
-                hint = "ask the person for whom you work for a new delegation"
-                raise Refused("credential_ended", f"the credential of {self.subject} is {state}", 403, hint)
+                hint = "Ask the person you are working for to delegate a new credential."
+                raise Refused(
+                    "credential_ended",
+                    f"The credential for {self.subject} is not active (status: {state}).",
+                    403,
+                    hint,
+                )
             core.require_signing()
             require_confirmed(core, credential.id)
 
@@ -105,8 +114,8 @@ class Agent:
             Refused: `requests_used`.
         """
         if self.requests_left() == 0:
-            hint = f"ask again after {date_of(start_of_day(self.core) + DAY_S)}"
-            raise Refused("requests_used", f"{self.subject} has made all requests of this day", 429, hint)
+            hint = f"Try again after {date_of(start_of_day(self.core) + DAY_S)}."
+            raise Refused("requests_used", f"{self.subject} has reached its daily request limit.", 429, hint)
         request.chain = sorted({link.subject for link in self.links()})
         requests_of(self.core).save(request)
 
@@ -121,13 +130,16 @@ def agent_of(core: CoalitionCore, form: AgentForm) -> Agent:
         agent, tickets = agent_under(core, form.tickets)
         run = form.run()
     except (ValueError, DecodeError, VerificationError) as exc:
-        raise Refused("ticket_unverified", f"the tickets of the call do not verify: {exc}", 403) from exc
+        raise Refused("ticket_unverified", f"Cannot verify the tickets for this call: {exc}", 403) from exc
     for ticket in tickets:
         if ticket.body.run != run or abs(core.clock.now() - ticket.header.at) > TICKET_AGE_S:
-            text = f"the ticket is for another call, or its time differs from the node's by more than {TICKET_AGE_S} s"
+            text = (
+                "The ticket is for a different call, or its timestamp differs from the node's clock by more"
+                f" than {TICKET_AGE_S} s."
+            )
             raise Refused("ticket_unverified", text, 403)
     if requests_of(core).get(run) is not None:
-        raise Refused("ticket_used", "this call was made before")
+        raise Refused("ticket_used", "This ticket was already used for an earlier call.")
     return agent
 
 
@@ -145,12 +157,12 @@ def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRec
         held = there.holdings.get(record.header.authority, Credential)
         ticket = verify(record, there.holdings.directory)
         if held is None or not is_a(ticket, LaunchTicket):
-            raise ValueError("a record is not the launch ticket of a credential")
+            raise ValueError("a record is not a launch ticket signed with a known credential")
         credentials[there] = held
         tickets.append(ticket)
     holders = {
         (record.member, record.body.subject_kind, record.body.subject) for record in credentials.values()
     }
     if [holder[:2] for holder in holders] != [(core.identity.member, "agent")]:
-        raise ValueError(f"they are not of one agent of {core.identity.member}")
+        raise ValueError(f"the tickets must all belong to a single agent of {core.identity.member}")
     return Agent(credentials), tickets

@@ -55,7 +55,8 @@ FRESH_S: Final = 60
 STATEMENTS_MAX: Final = 200
 """Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
 SETUP: Final = (
-    'the operator adds `[results]` with `data = ["FOLDER OF THE TABLES"]` to node.toml, and restarts the node'
+    'the operator must add a `[results]` section with `data = ["DATA DIRECTORY"]` to node.toml and'
+    " restart the node"
 )
 
 
@@ -69,7 +70,7 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
+        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
     parts = await service.call(_answer_parts, core, runners.home, record, now) or await _table_parts(
         service, runners, record, now
     )
@@ -78,7 +79,7 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         # A credential or a consent may have been withdrawn while the runner was reading.
         _clear_look(core, record, now)
         if not core.publish([record], (), durable=True).admitted:
-            raise Refused("look_refused", "the request cannot be recorded", 409)
+            raise Refused("look_refused", "The preview request could not be recorded.", 409)
 
     await service.call(keep)
     return parts
@@ -90,13 +91,21 @@ async def _table_parts(service: Service, runners: Runners, record: SignedRecord,
         lambda: bool(sharing_coalitions(core, held_version(core, record.header.subject[0]).body.asset))
     )
     if not any((runners.has_data, is_shared)):
-        raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
+        raise Refused(
+            "agents_off",
+            "This node is not configured with the location of your tables.",
+            409,
+            f"To enable previews, {SETUP}.",
+        )
     job = await service.call(
         lambda: _look_job(_clear_look(core, record, now), runners.home, record.header.authority)
     )
     done = await runners.do(LOOKED, job)
     if done.code:
-        hint = "`data` under [results] in node.toml has to name the store's folder, which the node may read"
+        hint = (
+            "Set `data` under [results] in node.toml to the store's directory, and make sure that the node"
+            " can read it."
+        )
         raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
     return done.parts
 
@@ -109,20 +118,22 @@ def _answer_parts(core: CoalitionCore, home: Home, record: SignedRecord, now: in
     (person,) = core.holdings.get_all([record.header.authority], Credential)
     figures = figures_in(cleared, home, ShareRelease(NO_SALT, to=person.body.subject, role="look"))
     rows: list[list[str | None]] = [[cell.text for cell in row] for row in figures.rows]
-    notes = ["This is all that would leave.", *figures.notes]
+    notes = ["This is everything that would be sent to the requester.", *figures.notes]
     # The bins of a Table 1 are rows, and would make each group's column wider than a screen.
     bins = [[cell.text for cell in row] for row in figures.rows if figures.has_bins_in(row)]
     rows = [row for row in rows if row not in bins]
-    parts = [LookPart("rows", "The answer", notes, list(figures.headings), rows, {"rows": len(rows)})]
+    parts = [LookPart("rows", "Site response", notes, list(figures.headings), rows, {"rows": len(rows)})]
     if bins:
         counts: list[list[str | None]] = [
             [row[0], group, text]
             for row in bins
             for group, text in zip(figures.headings[1:-1:2], row[1:-1:2], strict=True)
         ]
-        headings, note = ["figure", "group", "counts"], "These rounded counts would leave, too."
+        headings, note = ["figure", "group", "counts"], "These rounded counts would also be sent."
         parts.append(
-            LookPart("rows", "The bins behind its medians", [note], headings, counts, {"rows": len(counts)})
+            LookPart(
+                "rows", "Bins used to compute the medians", [note], headings, counts, {"rows": len(counts)}
+            )
         )
     return parts
 
@@ -153,11 +164,11 @@ def figures_in(cleared: Cleared[Literal["look", "check"]], home: Home, giving: S
                 pooled = msgspec.json.decode(file.content, type=Pooled)
             figures = figure_table(terms, pooled)
         except (DecodeError, msgspec.DecodeError) as exc:
-            raise Refused("data_unreadable", "the file of this version is damaged") from exc
+            raise Refused("data_unreadable", "The file for this version is corrupted.") from exc
         offers = filter(None, (offer_behind(core.holdings, answer) for answer in answers))
         cuts = {offer.member: offer.body.cut or 0 for offer in offers}
         return replace(figures, notes=(*cut_notes(cuts), *figures.notes))
-    raise Refused("data_unreadable", "this node keeps no figures of this version")
+    raise Refused("data_unreadable", "This node has no stored aggregates for this version.")
 
 
 def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[Literal["look"]]:
@@ -166,22 +177,25 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
     try:
         signed = verify(record, core.holdings.directory)
     except (VerificationError, DecodeError) as exc:
-        raise Refused("look_refused", f"the request does not verify: {exc}", 409) from exc
+        raise Refused("look_refused", f"Cannot verify the preview request: {exc}", 409) from exc
     credential = core.holdings.get(header.authority, Credential)
     observes_one = header.outcome == "observed" and len(header.subject) == 1
     if not is_a(signed, Observation) or signed.body.claim != LOOKED or not observes_one:
-        raise Refused("look_refused", "the record is not a request to look at one version", 409)
+        raise Refused("look_refused", "The record is not a request to preview a single version.", 409)
     version = held_version(core, header.subject[0])
     may_look = credential is not None and viewer_classes(core, version, credential)
     request, is_fresh = look_request(core, version), abs(now - header.at) <= FRESH_S
     count = len(core.store.about(version.id, "observation", member=version.member, limit=STATEMENTS_MAX))
     is_same_content = signed.body.shown == version.body.content.digest
     problems = {
-        f"the rows are only shown to a person of {version.member} who may approve this result": not may_look,
-        "the request names other content than the version has": not is_same_content,
-        f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
-        "the request was used already: sign a new one": bool(core.store.holds([record.id])),
-        f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
+        f"Only a person at {version.member} who can approve this result can view its rows.": not may_look,
+        "The content hash in the request does not match the version.": not is_same_content,
+        f"The request's timestamp differs from the node's clock by more than {FRESH_S} s.": not is_fresh,
+        "This request was already used. Sign a new one.": bool(core.store.holds([record.id])),
+        (
+            f"This version already has {count} recorded previews, approvals, and declines, which is the"
+            " limit. Materialize it again."
+        ): count >= STATEMENTS_MAX,
     }
     if problem := next((words for words, holds in problems.items() if holds), ""):
         raise Refused("look_refused", problem, 409)
@@ -189,7 +203,7 @@ def _clear_look(core: CoalitionCore, record: SignedRecord, now: int) -> Cleared[
         return clear(request)
     except NotCleared as refusal:
         raise Refused(
-            "look_refused", f"the rows are not shown any more: {reason_of(refusal.unmet[0])}", 409
+            "look_refused", f"The rows can no longer be viewed: {reason_of(refusal.unmet[0])}", 409
         ) from None
 
 

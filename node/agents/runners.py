@@ -130,9 +130,16 @@ class Runners:
             except ProgramEndedError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()
-                hint = "the node's log has its error. It needs the extras `tables` and `duckdb`"
+                hint = (
+                    "Check the node's log for the error. The runner requires the `tables` and `duckdb`"
+                    " extras."
+                )
                 log.warning("agent_runner_ended", detail=str(exc))
-                return Done("runner_failed", "the runner of queries has ended", private=f"{exc}: {hint}")
+                return Done(
+                    "runner_failed",
+                    "The query runner exited unexpectedly.",
+                    private=f"Details: {exc}. {hint}",
+                )
             finally:
                 if runner.is_stale:
                     runner.is_stale = False
@@ -164,12 +171,14 @@ class Runners:
         config, is_look, is_pool = self._config, credential == LOOKED, credential == POOL
         places = (*(config.results_data if is_look or is_pool else ()), *config.agents_data)
         if not (places or config.agents_results or is_pool or is_look):
-            hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
-            raise Refused("agents_off", "this node runs no queries", 409, hint)
+            hint = "The operator must set `data` under [agents] in node.toml and restart the node."
+            raise Refused("agents_off", "This node is not configured to run queries.", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:
             idle = next((name for name, runner in self._runners.items() if not runner.turn.locked()), None)
             if idle is None:
-                raise Refused("busy", f"{RUNNERS_MAX} agents are at work", 503, "ask again in a minute")
+                raise Refused(
+                    "busy", f"All {RUNNERS_MAX} query runners are busy.", 503, "Try again in a minute."
+                )
             self.end(idle)
         folder = self._folder / credential[:16]
         data = [self._absolute(place) for place in dict.fromkeys(places)]

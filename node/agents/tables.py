@@ -154,16 +154,32 @@ def table_of(agent: Agent, asset: str) -> Table:
     """
     name, keys = named_here(agent.core, asset), partitions_of(agent, asset) if agent.reads(asset) else []
     if len(keys) > INPUTS_MAX and "" not in keys:
-        message = f"{name} cannot be queried: it has more than {INPUTS_MAX:,} partitions, the most that a permit names"
-        raise Refused("table_unusable", message, hint="a step of the project can join them into one table")
+        message = (
+            f"{name} cannot be queried because it has more than {INPUTS_MAX:,} partitions, which is the"
+            " limit for a permit."
+        )
+        raise Refused(
+            "table_unusable",
+            message,
+            hint=("A pipeline step can combine the partitions into a single table."),
+        )
     table = versions_of(agent, asset) if keys else None
     if table is None:
         hint = (
-            "`assets` lists the tables. A person delegates more with `comity credential issue --read PATTERN`"
+            "Call `assets` to list the available tables. A person can grant access to more with `comity"
+            " credential issue --read PATTERN`."
         )
         if agent.covers(asset) and not agent.reads(asset):
-            hint = "you may make it, but not read it. A person delegates that with `--read PATTERN`"
-        raise Refused("table_unknown", f"you may query no table {name!r:.120}", 404, hint)
+            hint = (
+                "You can write this asset but not read it. A person can grant read access with `--read"
+                " PATTERN`."
+            )
+        raise Refused(
+            "table_unknown",
+            f"The table {name!r:.120} does not exist, or you are not allowed to query it.",
+            404,
+            hint,
+        )
     require_usable(agent.core, table)
     return table
 
@@ -173,19 +189,22 @@ def require_usable(core: CoalitionCore, table: Table) -> None:
     asset, name = table.asset, named_here(core, table.asset)
     contents = [version.body.content for _, version in table.records()]
     problems = {
-        "no policy covers it, or it is in audit mode": not any(
+        "it is not covered by a policy or is in audit mode": not any(
             governs(core, asset) and not core.observed().covers(asset) for core in table.cores()
         ),
-        "its coalition judges by earlier rules, which know no extracts: `comity coalition upgrade` changes that": any(
-            core.holdings.edition < Edition.THIRD for core in table.cores()
-        ),
-        "no digest binds its content, so nobody can verify it": any(
+        (
+            "its coalition uses an older protocol edition that does not support query extracts. Upgrade it"
+            " with `comity coalition upgrade`"
+        ): any(core.holdings.edition < Edition.THIRD for core in table.cores()),
+        "it has no content hash, so its content cannot be verified": any(
             c.bound_by == "nothing" for c in contents
         ),
-        "its record names no columns": not all(content.columns for content in contents),
+        "its materialization record does not list any columns": not all(
+            content.columns for content in contents
+        ),
     }
     if problem := next((words for words, holds in problems.items() if holds), ""):
-        raise Refused("table_unusable", f"{name} cannot be queried: {problem}")
+        raise Refused("table_unusable", f"{name} cannot be queried because {problem}.")
 
 
 def asset_names(agent: Agent) -> list[str]:
@@ -285,16 +304,21 @@ def asset_to_make(agent: Agent, name: str) -> str:
         msgspec.convert(asset, AssetId)
     except msgspec.ValidationError:
         raise Refused(
-            "asset_wrong", f"{name!r:.80} is not the name of an asset, such as drafts/by_age", 422
+            "asset_wrong", f"Invalid asset name {name!r:.80}. Use a name such as drafts/by_age.", 422
         ) from None
     if source_of(asset) or member_of(asset) != core.identity.member or not agent.covers(asset):
         raise Refused(
-            "asset_wrong", f"you may not make {name!r:.80}", 403, "`assets` lists what you may make"
+            "asset_wrong",
+            f"You are not allowed to write {name!r:.80}.",
+            403,
+            "Call `assets` to see which assets you can write.",
         )
     if (table := versions_of(agent, asset)) is None:
         return asset
     for holder, version in table.records():
         intent = holder.holdings.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
-            raise Refused("asset_wrong", f"another program makes {name}", 409, "choose another name")
+            raise Refused(
+                "asset_wrong", f"{name} is materialized by another program.", 409, "Choose a different name."
+            )
     return asset

@@ -38,8 +38,8 @@ BODY_TIMEOUT_S: Final = 30.0
 _SCHEME: Final = b"Bearer "
 _TOKEN_WRONG: Final = Problem(
     "token_wrong",
-    "the token is missing or unknown",
-    "send `Authorization: Bearer TOKEN` with a token from the node directory",
+    "The token is missing or invalid.",
+    "Send the header `Authorization: Bearer TOKEN` with a token from the node directory.",
 )
 
 log = structlog.get_logger("comity.node.api")
@@ -117,7 +117,7 @@ class ApiAccess:
         if isinstance(caller, Problem):
             status, problem = 401, caller
         else:
-            status, problem = 404, Problem("not_found", "there is no web socket here")
+            status, problem = 404, Problem("not_found", "This API does not support WebSockets.")
         self._count(caller.name if isinstance(caller, Caller) else "", status)
         await answer(send, status, problem, "websocket.http.response")
 
@@ -126,14 +126,17 @@ class ApiAccess:
             await answer(send, 401, caller)
             return
         if self._open >= REQUESTS_MAX:
-            message = f"{REQUESTS_MAX} requests are open; try again when some are answered"
+            message = f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
             await answer(send, 503, Problem("busy", message))
             return
         self._open += 1
         try:
             body = await read_body(receive, BODY_BYTES_MAX, self._body_s, DRAINED_BYTES_MAX)
             if body is None:
-                limits = f"a request has at most {BODY_BYTES_MAX} bytes and arrives within {self._body_s:g} s"
+                limits = (
+                    f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
+                    f" {self._body_s:g} s."
+                )
                 await answer(send, 413, Problem("body_too_large", limits))
                 return
             scope.setdefault("state", {}).update(role=caller.role, worker=caller.worker)

@@ -38,7 +38,7 @@ async def credentials(at: At, key: RecordId) -> Response:
 @routes.post("/agent-calls", ResultAnswer | AssetsAnswer | WhyAnswer | LineageAnswer)
 async def call(at: At, form: AgentForm, request: Request) -> Response:
     """Call a tool of an agent."""
-    answer: object = Refused("cancelled", "the caller has closed the connection")
+    answer: object = Refused("cancelled", "The caller closed the connection.")
 
     async def until_gone() -> None:
         while (await request.receive())["type"] != "http.disconnect":

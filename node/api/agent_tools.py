@@ -44,7 +44,9 @@ TRIES_MAX: Final = 3
 """How often one call begins, if a list or a decision changes while it is at work."""
 ARGUMENTS_BYTES_MAX: Final = 524_288
 """Wrong arguments are kept up to this size, which holds the longest statement."""
-_DECLINED: Final = "somebody has declined it: ask for something else, or wait for another person"
+_DECLINED: Final = (
+    "An approver declined this request. Submit a different request, or wait for another approver."
+)
 
 
 class _JobError(Refused):
@@ -61,7 +63,7 @@ async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
     """
     if form.tool not in forms.TOOLS:
         raise Refused(
-            "form_invalid", f"there is no tool {form.tool!r:.40}: use {', '.join(forms.TOOLS)}", 422
+            "form_invalid", f"Unknown tool {form.tool!r:.40}. Available tools: {', '.join(forms.TOOLS)}.", 422
         )
 
     def begun() -> _Call:
@@ -85,7 +87,7 @@ def _parse_arguments(tool: str, arguments: dict[str, Any]) -> Any:
     try:
         return msgspec.convert(arguments, wanted, strict=False)
     except msgspec.ValidationError as exc:
-        hint = f"{tool} takes {', '.join(wanted.__struct_fields__)}"
+        hint = f"{tool} accepts these arguments: {', '.join(wanted.__struct_fields__)}."
         raise Refused("arguments_wrong", misfit(exc, arguments), 422, hint) from exc
 
 
@@ -173,7 +175,8 @@ class _Call(PermittedCall):
                 for table in shown
             ],
             cut=cut,
-            message="there are more tables: call again with `after`, or choose some with `containing`"
+            message="More tables are available. Call again with `after` for the next page, or filter with"
+            " `containing`."
             if cut
             else "",
             may_make=[
@@ -248,13 +251,16 @@ class _Call(PermittedCall):
 
     async def why(self, wanted: forms.Why) -> ToolAnswer:
         if bool(wanted.request) == bool(wanted.asset):
-            raise Refused("arguments_wrong", "name either `request` or `asset`", 422)
+            raise Refused("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
         if wanted.asset:
             return await self._in_core(tool_answers.why_made, *await self._fetch_newest_version(wanted.asset))
         earlier = await self._own_earlier_request(wanted.request)
         if not earlier.intents:
             return forms.WhyAnswer(
-                message=f"the members were not asked; its outcome was {earlier.code or earlier.outcome}"
+                message=(
+                    "This request was never put to a vote. Its outcome was"
+                    f" {earlier.code or earlier.outcome}."
+                )
             )
         decision = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
         return await self._in_core(self._with_decision, forms.WhyAnswer(votes=decision.votes), decision)
@@ -271,7 +277,7 @@ class _Call(PermittedCall):
     async def _own_earlier_request(self, request: str) -> AgentRequest:
         earlier = await self._in_core(requests_of(self.at.core).get, request)
         if earlier is None or earlier.agent != self.agent.subject:
-            raise Refused("request_unknown", f"you have made no request {request!r}", 404)
+            raise Refused("request_unknown", f"You have no request with the ID {request!r}.", 404)
         return earlier
 
     def _with_decision(self, answer: ToolAnswer, step_answer: StepAnswer) -> ToolAnswer:
@@ -279,7 +285,7 @@ class _Call(PermittedCall):
         asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
         outcome = tool_answers.outcome_of(step_answer)
-        hint = "call `wait` with this request" if outcome == "defer" else ""
+        hint = "Call `wait` with this request ID." if outcome == "defer" else ""
         return replace(
             answer,
             outcome=outcome,
@@ -311,8 +317,13 @@ class _Call(PermittedCall):
         async with self.at.surroundings.runners.calls.waiting(wanted.request):
             earlier = await self._own_earlier_request(wanted.request)
             if earlier.outcome != "defer" or earlier.statement is None:
-                message = f"the request does not wait: its outcome was {earlier.code or earlier.outcome}"
-                raise Refused("request_over", message, 409, "if you lack its answer, ask again")
+                message = f"This request is not pending. Its outcome was {earlier.code or earlier.outcome}."
+                raise Refused(
+                    "request_over",
+                    message,
+                    409,
+                    "If you did not receive the result, submit the request again.",
+                )
             agent = (await self._in_core(agent_under, self.at.core, earlier.tickets))[0]
             call = replace(
                 self, agent=agent, request=earlier, tickets=earlier.tickets, is_counted=False, outdated=[]
@@ -321,7 +332,10 @@ class _Call(PermittedCall):
             self.request.version = earlier.version
             return answer
         raise Refused(
-            "request_over", "a later call waits for this request", 409, "use the answer of that call"
+            "request_over",
+            "A newer call is now waiting for this request.",
+            409,
+            "Use the result of that call.",
         )
 
     async def resumed(self, ends: float) -> ToolAnswer:
@@ -334,7 +348,7 @@ class _Call(PermittedCall):
         agent = self.agent
         parsed = await self._run_job(Parse(sql))
         if len(parsed.names) > TABLES_MAX:
-            raise Refused("arguments_wrong", f"the statement names more than {TABLES_MAX} tables", 422)
+            raise Refused("arguments_wrong", f"The statement references more than {TABLES_MAX} tables.", 422)
 
         def named() -> tuple[list[tuple[list[str], str]], StepForm]:
             names = list(catalogue.assets_named(agent, parsed.names))
@@ -362,13 +376,18 @@ class _Call(PermittedCall):
             asset = await self._in_core(catalogue.asset_to_make, self.agent, wanted.asset)
         if asset and not self.at.surroundings.config.agents_results:
             raise Refused(
-                "agents_off", "this node keeps no results", 409, "its operator sets `results` under [agents]"
+                "agents_off",
+                "This node is not configured to store results.",
+                409,
+                "The operator must set `results` under [agents] in node.toml.",
             )
         for _ in range(TRIES_MAX):
             with suppress(OutdatedError):
                 return await self._try_work(wanted, asset, ends)
         raise Refused(
-            "inputs_changed", "a list or a decision kept changing during the call", hint="ask again"
+            "inputs_changed",
+            "A decision or a list used to filter rows kept changing during the call.",
+            hint="Try again.",
         )
 
     async def _try_work(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
@@ -394,7 +413,11 @@ class _Call(PermittedCall):
         described = await self._in_core(lambda: [table.opened() for table in opened])
         outdated = sorted({*self.outdated} - {extract.answer.intent})
         job = Run(wanted.sql, extract, described, names, outdated=outdated)
-        hint = "policy leaves out columns: `explain` says why" if extract.answer.outcome == "restrict" else ""
+        hint = (
+            "The policy withholds some columns. Call `explain` to find out why."
+            if extract.answer.outcome == "restrict"
+            else ""
+        )
         if isinstance(wanted, forms.Query):
             rows = min(wanted.rows, await self._in_core(self.agent.rows_max))
             size = forms.BYTES_MAX if wanted.rows > forms.ROWS_USUAL else forms.BYTES_USUAL

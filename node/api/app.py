@@ -117,4 +117,11 @@ async def _on_error(request: Request, exc: Exception) -> Response:
 async def _on_fault(request: Request, exc: Exception) -> Response:
     """Answer after a defect here. The error also goes to the server's log."""
     log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
-    return _problem(500, Problem("node_fault", "the node failed at this request", "its log says why"))
+    return _problem(
+        500,
+        Problem(
+            "node_fault",
+            "The node encountered an internal error while handling this request.",
+            "Check the node's log for details.",
+        ),
+    )

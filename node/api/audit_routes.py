@@ -93,9 +93,9 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
     core = service.core
     frame = await _ask_member(service, member, AskVotesFrame(wanted))
     if not isinstance(frame, VotesFrame):
-        problem = "its node runs a version of Comity that names no votes"
+        problem = "its node runs a version of Comity that cannot list its votes"
         if frame is None:
-            problem = "its node does not answer"
+            problem = "its node did not respond"
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
     lacking = set(frame.intents) - await service.call(core.store.holds, frame.intents)
     missing: list[MissingIntent] = []
@@ -111,7 +111,7 @@ async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChec
         "votes": len(frame.intents),
         "missing": missing,
         "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and goes_on else "",
-        "problem": "it names intents that it does not show" if lacking else "",
+        "problem": "it listed intents but did not provide their records" if lacking else "",
     }
 
 

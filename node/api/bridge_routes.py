@@ -60,7 +60,7 @@ from comity.node.client.governance_forms import (
     ReleaseAnswer,
     ReleaseForm,
 )
-from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.problems import Refused, format_clause, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import PermitValues, ValuesForm
 from comity.node.facts import published_assets
@@ -241,7 +241,8 @@ async def actuate(at: At, form: ActuationForm) -> Response:
             return replace(answer, not_shared=shares.offer_new(at.core, sharing.files, versions))
         except Refused as refusal:
             # The versions are recorded, so the step must not get an error. The node looks at them again by itself.
-            return replace(answer, not_shared=[TermForm(refusal.code, message=refusal.message)])
+            cause = TermForm(refusal.code, message=format_clause(refusal.message))
+            return replace(answer, not_shared=[cause])
 
     answer = await at.answer(recorded)
     if is_shared():
@@ -311,7 +312,9 @@ async def old(at: At, place: Literal["exchange", "store"] = "store", after: str 
 async def deletion(at: At, form: DeletionForm) -> Response:
     """Record that a store has no file left of a version that is out of date."""
     if at.worker is not None and form.place == "store":
-        raise Refused("outside_of_token", "only the operator confirms the deletion of own files")
+        raise Refused(
+            "outside_of_token", "Only the operator can confirm that your organization's files were deleted."
+        )
     await at.admit(form)
     if form.place == "store":
         at.surroundings.runners.delete_extracts()

@@ -145,7 +145,7 @@ class RequestContext:
             return self
         context = self.surroundings.desks.get(core.coalition)
         if context is None:
-            raise Refused("starting", f"the node is opening the coalition {core.name}", 503)
+            raise Refused("starting", f"The node is still loading the coalition {core.name}.", 503)
         return replace(context, worker=self.worker, repeats_s=self.repeats_s)
 
     async def named(self, coalition: str) -> RequestContext:
@@ -212,7 +212,7 @@ def _repeats_seconds(text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0.0 <= value <= REPEATS_S_MAX:
-        raise Refused("form_invalid", f"{REPEATS}: from 0 to {REPEATS_S_MAX:g} seconds", 422)
+        raise Refused("form_invalid", f"{REPEATS} must be between 0 and {REPEATS_S_MAX:g} seconds.", 422)
     return value
 
 
@@ -234,7 +234,11 @@ def routes_for(visitor: Visitor, prefix: str = "/v1") -> Operations:
     def check(request: Request) -> None:
         role = request.scope["state"]["role"]
         if role not in roles:
-            raise Refused("role_forbidden", f"this is for {' and '.join(roles)}, not for {role}", 403)
+            raise Refused(
+                "role_forbidden",
+                f"This endpoint requires the {' or '.join(roles)} role, but your token has the {role} role.",
+                403,
+            )
 
     return Operations(prefix, check, visitor)
 

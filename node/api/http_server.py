@@ -61,14 +61,14 @@ def open_socket(path: Path) -> socket.socket:
         listener.setblocking(False)
     except OSError as exc:
         listener.close()
-        raise ConfigError(f"socket {path} cannot be made: {exc.strerror or exc}") from exc
+        raise ConfigError(f"Cannot create the socket {path}: {exc.strerror or exc}.") from exc
     return listener
 
 
 def _remove_stale(path: Path) -> None:
     if not path.is_socket():
         if path.exists():
-            raise ConfigError(f"{path} exists and is not a socket")
+            raise ConfigError(f"{path} exists and is not a socket.")
         return
     probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     probe.settimeout(PROBE_S)
@@ -78,10 +78,12 @@ def _remove_stale(path: Path) -> None:
         remove_socket(path)
     except OSError as exc:
         if exc.errno != errno.EAGAIN:
-            raise ConfigError(f"socket {path}: {exc.strerror or exc}") from exc
-        raise ConfigError(f"another program already listens on {path}") from exc
+            raise ConfigError(f"Cannot check the socket {path}: {exc.strerror or exc}.") from exc
+        raise ConfigError(f"Another program is already listening on {path}.") from exc
     else:
-        raise ConfigError(f"another program already listens on {path}: is this node running?")
+        raise ConfigError(
+            f"Another program is already listening on {path}. This node may already be running."
+        )
     finally:
         probe.close()
 
@@ -98,7 +100,7 @@ def open_port(where: str, setting: str) -> socket.socket:
         listener.setblocking(False)
     except OSError as exc:
         listener.close()
-        raise ConfigError(f"{setting}: the node cannot listen on {where}: {exc.strerror or exc}") from exc
+        raise ConfigError(f"{setting}: cannot listen on {where}: {exc.strerror or exc}.") from exc
     return listener
 
 

@@ -71,7 +71,9 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
         problem = frame if isinstance(frame, ProblemFrame) else problem
     if problem.code in _PASSING:
         return b""
-    raise Refused("key_refused", f"{writer} gives no key: {visible(problem.detail or problem.code)}")
+    raise Refused(
+        "key_refused", f"{writer} refused to provide the key: {visible(problem.detail or problem.code)}"
+    )
 
 
 @reader_routes.post("/sealed-versions", SealedVersions)

@@ -37,11 +37,13 @@ class MetricsPort:
         host = next((value.decode("latin-1") for name, value in scope["headers"] if name == b"host"), "")
         if not is_loopback_host(host):
             # The name of a web page may resolve to this machine (DNS rebinding). The Host header shows it.
-            await answer(send, 403, Problem("host_wrong", "ask for it by a loopback address"))
+            await answer(send, 403, Problem("host_wrong", "Use a loopback address to request metrics."))
         elif scope["path"] != PATH:
-            await answer(send, 404, Problem("not_found", f"metrics are at {PATH}"))
+            await answer(send, 404, Problem("not_found", f"Metrics are served at {PATH}."))
         elif scope["method"] not in ("GET", "HEAD"):
-            await answer(send, 405, Problem("method_not_allowed", "metrics are only read"))
+            await answer(
+                send, 405, Problem("method_not_allowed", "Metrics support only GET and HEAD requests.")
+            )
         else:
             body = await self._facts.text()
             headers = [

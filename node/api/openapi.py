@@ -25,23 +25,28 @@ from comity.node.client.problems import Problem
 from comity.node.client.selections import LEFT_OUT, NEXT
 
 CONVENTIONS: Final = f"""\
-- Send the token of a role as `Authorization: Bearer TOKEN`. No role can change a decision.
-- A token authorizes a call. A record counts only by its own signature. If `/v1/records` accepts a record, it is
-  well-formed and signed. For an approval, `/v1/why/INTENT` says whether it counts.
-- Ids and digests are in lower-case hexadecimal, and records are in base64.
-- A request body has at most {BODY_BYTES_MAX:,} bytes.
-- An error has a stable `code`, and a `message` for people.
-- If the node has several coalitions, name one in the header `{COALITION}`, by its id or its percent-encoded name.
-  Steps need no such header. An ambiguous request gets `coalition_missing`.
-- If a list has more entries, the header `{NEXT}` has the value of `before` for the next page. `{LEFT_OUT}`
-  has the number of further entries if the node has counted them; 10001 means more than 10,000.
+- Authenticate by sending a role's token as `Authorization: Bearer TOKEN`. No role can override a decision.
+- A token only authorizes the call. A record's validity depends on its own signature. If `/v1/records` accepts a
+  record, the record is well-formed and signed. To check whether an approval is effective, call `/v1/why/INTENT`.
+- IDs and digests are lowercase hexadecimal, and records are base64-encoded.
+- Request bodies are limited to {BODY_BYTES_MAX:,} bytes.
+- Errors have a stable `code` and a human-readable `message`.
+- If the node is in more than one coalition, set the `{COALITION}` header to a coalition's ID or percent-encoded name.
+  Requests from steps do not need this header. Ambiguous requests fail with `coalition_missing`.
+- Lists are paginated. If there are more entries, pass the value of the `{NEXT}` header as `before` to get the next
+  page. `{LEFT_OUT}` contains the number of remaining entries if the node counted them; 10001 means more than 10,000.
 """
 """The description of the whole API, in Markdown."""
 ROLES_SAID: Final[Mapping[str, str]] = {
-    "agent": "For `comity mcp`, with the token of `comity worker issue --agent`, or that in `tokens/bridge`.",
-    "bridge": "For programs that run steps, with the token in `tokens/bridge` or a worker's token.",
-    "reader": "For programs that only read, with the token in `tokens/reader` or `tokens/operator`.",
-    "operator": "For programs that submit signed records or let the node sign, with the token in `tokens/operator`.",
+    "agent": (
+        "For `comity mcp`. Use a token from `comity worker issue --agent`, or the token in `tokens/bridge`."
+    ),
+    "bridge": "For programs that run steps. Use the token in `tokens/bridge` or a worker token.",
+    "reader": "For read-only clients. Use the token in `tokens/reader` or `tokens/operator`.",
+    "operator": (
+        "For programs that submit signed records or have the node sign records. Use the token in"
+        " `tokens/operator`."
+    ),
 }
 """By the tag of an operation."""
 _SCHEME: Final = "token"

@@ -103,15 +103,15 @@ def _convert_or_refuse(values: Mapping[str, Any], kind: type[Any]) -> Any:
 
 async def _body(request: Request, kind: type[Any]) -> Any:
     if not _IS_JSON.fullmatch(request.headers.get("content-type", "")):
-        hint = "send it with `Content-Type: application/json`"
-        raise Refused("form_invalid", "the body is not marked as JSON", 422, hint)
+        hint = "Send the header `Content-Type: application/json`."
+        raise Refused("form_invalid", "The request's content type is not JSON.", 422, hint)
     body = await request.body()
     try:
         return msgspec.json.decode(body, type=kind, strict=False)
     except msgspec.ValidationError as exc:
         raise Refused("form_invalid", misfit(exc, _untyped_body(body)), 422) from exc
     except (msgspec.DecodeError, RecursionError) as exc:
-        raise Refused("form_invalid", f"the body is not JSON in UTF-8: {exc}", 422) from exc
+        raise Refused("form_invalid", f"The request body is not valid UTF-8 JSON: {exc}", 422) from exc
 
 
 def _untyped_body(body: bytes) -> object:

@@ -66,13 +66,18 @@ async def _context_for_table(
             holders = offering or holders
         if len(holders) > 1:
             names = " and ".join(core.name for core in holders)
-            raise Refused(UNDECIDED, f"{names} each have a table {table}", 409, "choose one with --coalition")
+            raise Refused(
+                UNDECIDED,
+                f"The table {table} is defined in more than one coalition: {names}.",
+                409,
+                "Choose a coalition with --coalition.",
+            )
         if not holders:
             known = sorted(name for core in cores for name in tables_in_force(core.holdings))
-            hint = "the members add it to their policy as [[tables]]"
+            hint = "The members must add it to their policy as a [[tables]] entry."
             if known:
-                hint = f"there are: {first_of(known)}"
-            raise Refused("not_found", f"no policy in force describes a table {table!r:.80}", 404, hint)
+                hint = f"Available tables: {first_of(known)}"
+            raise Refused("not_found", f"No active policy defines a table named {table!r:.80}.", 404, hint)
         return holders[0]
 
     return at.of(await at.service.call(having, await _named_or_all_cores(at, request)))

@@ -85,12 +85,14 @@ metrics_routes = routes_for("reader", prefix="")
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
 _PAGE_HEADERS: Final = {
     NEXT: {
-        "description": "Set if the answer leaves entries out: the value of `before` for the next page.",
+        "description": "Present if there are more entries. Pass its value as `before` to get the next page.",
         "schema": {"type": "string"},
     },
     LEFT_OUT: {
-        "description": "How many entries are left out, if the node has counted them. "
-        f"{LEFT_OUT_MAX + 1} means that there are more than {LEFT_OUT_MAX}.",
+        "description": (
+            f"Number of remaining entries, if the node counted them. {LEFT_OUT_MAX + 1} means more than"
+            f" {LEFT_OUT_MAX}."
+        ),
         "schema": {"type": "integer"},
     },
 }
@@ -101,20 +103,36 @@ def _doc(text: str) -> msgspec.Meta:
 
 
 async def _selection(
-    since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX, description="Only entries from this time on.")] = 0,
+    since: Annotated[
+        int, msgspec.Meta(ge=0, le=INT_MAX, description=("Only return entries at or after this time."))
+    ] = 0,
     before: Annotated[
-        str, _doc(f"Only entries before this time, or the value of `{NEXT}` for the next page.")
+        str, _doc(f"Only return entries before this time. For the next page, pass the value of `{NEXT}`.")
     ] = "",
-    asset: Annotated[str, _doc("Only entries about assets that match. Own assets need no member.")] = "",
+    asset: Annotated[
+        str,
+        _doc(
+            "Only return entries for assets that match this pattern. You can omit the member for your"
+            " organization's assets."
+        ),
+    ] = "",
     class_: Annotated[
         str,
-        _doc("Only entries about this data class; of credentials and revocations, this authority class."),
+        _doc(
+            "Only return entries for this data class. For credentials and revocations, this filters by"
+            " authority class."
+        ),
     ] = "",
-    outcome: Annotated[str, _doc("Only entries with this outcome, standing or state.")] = "",
-    person: Annotated[str, _doc("Only entries of this person or agent: the SPIFFE id, or its end.")] = "",
-    member: Annotated[str, _doc("Only entries of this member.")] = "",
+    outcome: Annotated[str, _doc("Only return entries with this outcome or status.")] = "",
+    person: Annotated[
+        str, _doc("Only return entries for this person or agent, given as a full SPIFFE ID or its suffix.")
+    ] = "",
+    member: Annotated[str, _doc("Only return entries for this member.")] = "",
     limit: Annotated[
-        int, msgspec.Meta(ge=0, le=LIMIT_MAX, description="The most entries; 0 for the usual number.")
+        int,
+        msgspec.Meta(
+            ge=0, le=LIMIT_MAX, description=("Maximum number of entries to return. Use 0 for the default.")
+        ),
     ] = 0,
 ) -> Selection:
     return Selection(since, before, asset, class_, outcome, person, member, limit)

@@ -122,7 +122,9 @@ async def file_part(
     *,
     partition: str = "",
     offset: Unsigned = 0,
-    digest: Annotated[str, msgspec.Meta(description="With the last part: the digest for the record.")] = "",
+    digest: Annotated[
+        str, msgspec.Meta(description=("Digest to store in the record. Send it with the last part."))
+    ] = "",
     salted: bool = False,
 ) -> Response:
     """Give the node a part of the file of a shared output, as the body, before the version is recorded."""
@@ -161,9 +163,9 @@ async def fetch(at: At, form: RangeForm) -> Response:
     if answer.code == "permit_expired":
         await at.service.call(fetches.ask_again, held)
     if answer.code in _NOT_READY:
-        raise Refused(WRITER_OFFLINE, f"the node of {writer} is not ready", 503)
+        raise Refused(WRITER_OFFLINE, f"The node at {writer} is not ready.", 503)
     code = answer.code if answer.code in _WRITERS_CODES else "fetch_refused"
-    text = f"{writer} answers: {visible(answer.detail or answer.code)}"
+    text = f"{writer} returned an error: {visible(answer.detail or answer.code)}"
     raise Refused(code, text, 503 if code == TRANSFER_BROKEN else 409)
 
 
@@ -173,7 +175,7 @@ async def _store_terms(at: RequestContext, permit: bytes, node: str) -> None:
         at.service, at.surroundings.home, node, permit
     ):
         raise Refused(
-            TRANSFER_BROKEN, f"the share terms of {member_of(node)} could not be fetched and stored", 503
+            TRANSFER_BROKEN, f"Could not fetch and store the share terms from {member_of(node)}.", 503
         )
 
 
@@ -198,7 +200,7 @@ async def _from_writer(
             failure = exc
             continue
         except DecodeError as exc:
-            raise Refused("fetch_refused", f"the answer of {writer} is malformed: {exc}") from exc
+            raise Refused("fetch_refused", f"The response from {writer} is malformed: {exc}") from exc
         if problem is None:
             if on_success is not None:
                 await on_success(name)
@@ -213,12 +215,16 @@ async def _from_writer(
 def _unreached(writer: str, failure: RequestError) -> Refused:
     match failure.reason:
         case Reason.UNREACHABLE | Reason.NOT_A_MEMBER:
-            return Refused(WRITER_OFFLINE, f"the node of {writer} is not connected", 503)
+            return Refused(WRITER_OFFLINE, f"The node at {writer} is not connected.", 503)
         case Reason.UNSUPPORTED:
-            return Refused(NOT_SHARED, f"{writer} runs a release of Comity that cannot share tables")
+            return Refused(
+                NOT_SHARED, f"{writer} is running a version of Comity that does not support sharing tables."
+            )
         case Reason.RELAY_UNWILLING:
-            return Refused("relay_unwilling", share_views.relay_words(writer, member_of(failure.relay)))
+            return Refused("relay_unwilling", f"{share_views.relay_words(writer, member_of(failure.relay))}.")
         case Reason.TIMEOUT:
-            return Refused(TRANSFER_BROKEN, f"the node of {writer} has sent nothing for {SILENT_S:g} s", 503)
+            return Refused(TRANSFER_BROKEN, f"The node at {writer} sent no data for {SILENT_S:g} s.", 503)
         case _:
-            return Refused(TRANSFER_BROKEN, f"the connection to {writer} broke ({failure.reason})", 503)
+            return Refused(
+                TRANSFER_BROKEN, f"The connection to {writer} was interrupted ({failure.reason}).", 503
+            )

@@ -54,7 +54,11 @@ class ShareService:
         lane = LANE.set(self)
         try:
             if peer in service.ended or peer in service.former:
-                raise Refused("fetch_refused", "its certificate has ended, or its organization has left")
+                raise Refused(
+                    "fetch_refused",
+                    "The requesting node's certificate is no longer valid, or its organization has left the"
+                    " coalition.",
+                )
             request = decode(payload, AskFiles, FRAME_BYTES_MAX)
             await service.admit(peer, request.records)
             form, paths = await service.call(fetches.give, service.core, self.files, member_of(peer), request)
@@ -65,7 +69,9 @@ class ShareService:
         except DecodeError as exc:
             problem = ProblemFrame("frame_wrong", str(exc)[:200])
         except OSError as exc:
-            problem = ProblemFrame(TRANSFER_BROKEN, f"its node cannot read the file: {exc.strerror}")
+            problem = ProblemFrame(
+                TRANSFER_BROKEN, f"The writer's node cannot read the file: {exc.strerror}."
+            )
         finally:
             LANE.reset(lane)
         return FileRange(problem=problem).heading()

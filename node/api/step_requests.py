@@ -13,7 +13,7 @@ import trio
 from comity.node.api.challenge_requests import recent_challenges
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.node_client import WAIT_S_MAX
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
@@ -51,9 +51,11 @@ CONNECTED_EVERY_S: Final = 0.05
 async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer:
     """File a step's intent, and wait for a decision as long as the form says."""
     if not 0 <= form.wait_s <= WAIT_S_MAX:
-        raise Refused("form_invalid", f"wait_s: from 0 to {WAIT_S_MAX:g} seconds", 422)
+        raise Refused("form_invalid", f"`wait_s` must be between 0 and {WAIT_S_MAX:g} seconds.", 422)
     if len(form.outputs) > ITEMS_MAX or len(form.inputs) > ITEMS_MAX:
-        raise Refused("form_invalid", f"at most {ITEMS_MAX} outputs and inputs", 422)
+        raise Refused(
+            "form_invalid", f"A step can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.", 422
+        )
     await prepare(service, form)
     core = service.core
 
@@ -107,7 +109,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     hint = "" if answer.admitted else audit_mode_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
-        first = replace(first, message=f"{first.message or first.code}; {hint}")
+        first = replace(first, message=format_clause(first.message or first.code, hint))
         return replace(answer, causes=[first, *others])
     return answer
 

@@ -62,7 +62,7 @@ class ProjectRules:
         if form.follows:
             return [], []
         edits = list(_unpublished_edits(core, form.policies))
-        warnings = [f"{edit.problem}. {edit.cure}" for edit in edits]
+        warnings = [f"{edit.problem}. {edit.cure}." for edit in edits]
         warnings += islice(self._near_names(core, form), NAMED_MAX)
         stopping = [edit for edit in edits if edit.may_stop] if is_strict else []
         if stopping and realm_foreseen(core, form.credential, form.ticket).startswith(PREVIEW):
@@ -95,7 +95,7 @@ def _outputs(core: CoalitionCore, form: StepForm) -> list[str]:
 def _refusal_causes(core: CoalitionCore, form: StepForm, edit: _Edit) -> Iterator[TermForm]:
     if not form.outputs:
         return
-    effect = "Comity cannot tell what the edit would withhold"
+    effect = "Comity cannot determine what the changes would withhold"
     if edit.comparison is not None:
         effect = ". ".join(islice(_added_protections(core, form, edit.comparison), _ASSETS_NAMED))
     if effect:
@@ -109,7 +109,7 @@ def _added_protections(core: CoalitionCore, form: StepForm, comparison: Comparis
     for asset in _outputs(core, form):
         phrases = [phrase for phrase in comparison.gained(asset) if phrase != GOVERN]
         if phrases := phrases or comparison.withheld_by(inherited, asset):
-            yield f"For {named_here(core, asset)} the edit would: {'; '.join(phrases)}"
+            yield f"For {named_here(core, asset)}, the changes would: {'; '.join(phrases)}"
 
 
 def _unpublished_edits(core: CoalitionCore, policies: Sequence[PolicyTexts]) -> Iterator[_Edit]:
@@ -132,8 +132,10 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
     source = _compiled(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_alone)
     if isinstance(source, str):
-        problem = f"the rules in {texts.path} have an error, and are not in force: {source}"
-        return _Edit(problem, f"Correct it, and run `{_publish_command(cores[0])}`", cores[0].is_alone)
+        problem = (
+            f"The policy in {texts.path} is not active because it has an error: {source.removesuffix('.')}"
+        )
+        return _Edit(problem, f"Fix the error and run `{_publish_command(cores[0])}`", cores[0].is_alone)
     if any(source.policy.is_same_as(held.policy) for core in cores for held in core.policies):
         return None
     # A file that was changed since the last publication is an edit, also if it brings earlier rules back.
@@ -141,19 +143,24 @@ def _compare_with_published(texts: PolicyTexts, cores: Sequence[CoalitionCore]) 
         epochs = core.holdings.epochs.values()
         earlier = (policy for epoch in epochs for policy in _policies(core, epoch.body).values())
         if any(source.policy.is_same_as(policy) for policy in earlier):
-            problem = f"the rules in {texts.path} are no longer in force: {core.name} has newer rules"
+            problem = (
+                f"The policy in {texts.path} is out of date, because {core.name} has published a newer"
+                " version"
+            )
             if not core.is_alone:
-                return _Edit(problem, "Get the newer file from the member that has published it")
+                return _Edit(problem, "Get the newer file from the member that published it")
             return _Edit(
-                problem, f"Update the project, or go back to its rules with `{_publish_command(core)}`"
+                problem,
+                "Update the project's policy, or revert to the project's version with"
+                f" `{_publish_command(core)}`",
             )
     with_name = (core for core in cores if source.name in _policies(core, core.holdings.epoch.body))
     core = next(with_name, cores[0])
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     before = _policies(core, core.holdings.epoch.body).get(source.name, empty)
-    problem, cure = f"the rules in {texts.path} are not in force", f"Run `{_publish_command(core)}`"
+    problem, cure = f"The policy in {texts.path} has unpublished changes", f"Run `{_publish_command(core)}`"
     if not core.is_alone:
-        cure += " unless they are proposed already, and have the partners sign"
+        cure += " if the changes have not been proposed yet, and ask your partners to sign them"
     return _Edit(problem, cure, core.is_alone, Comparison(before, source.policy))
 
 

@@ -70,14 +70,16 @@ class WorkersAccess(ApiAccess):
         if token is None:
             return Problem(
                 "token_wrong",
-                "the worker's token is missing, unknown or revoked",
-                "`comity worker issue`, beside the node, prints the variables for a new one",
+                "The worker token is missing, invalid, or revoked.",
+                "To get a new token and its environment variables, run `comity worker issue` on the node's"
+                " machine.",
             )
         if token.ends <= self._clock.now():
             return Problem(
                 "token_wrong",
-                f"the token of the worker {token.name} ended on {date_of(token.ends)}",
-                f"run `comity renew {token.name}` beside the node, or issue a new one with `comity worker issue`",
+                f"The token for the worker {token.name} expired on {date_of(token.ends)}.",
+                f"On the node's machine, run `comity renew {token.name}`, or issue a new token with `comity"
+                " worker issue`.",
             )
         return Caller("bridge" if token.assets else "agent", token)
 

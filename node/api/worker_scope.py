@@ -71,7 +71,7 @@ def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> N
             _require_held(core, worker, asked if isinstance(asked, HeldRun) else held_run(core, asked.run))
         case _:
             # A form without a case of its own is a mistake of a route. Nobody may get through by it.
-            raise TypeError(f"no bounds are known for {type(asked).__name__}")
+            raise TypeError(f"no worker scope check is defined for {type(asked).__name__}")
 
 
 def is_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> bool:
@@ -147,9 +147,12 @@ def _require_assets(core: CoalitionCore, worker: WorkerToken, names: Iterable[st
         if not worker.covers(asset):
             raise Refused(
                 "outside_of_token",
-                f"{asset} is not among the assets of the worker {worker.name}: {', '.join(worker.assets)}",
-                hint=f"run the step where the token covers it, or issue another token: comity worker issue NAME --asset"
-                f" {word(asset)}",
+                f"The token for the worker {worker.name} does not cover {asset}. It covers only:"
+                f" {', '.join(worker.assets)}",
+                hint=(
+                    "Run the step on a worker whose token covers the asset, or issue a new token: comity"
+                    f" worker issue NAME --asset {word(asset)}"
+                ),
             )
 
 
@@ -157,6 +160,7 @@ def _require_realm(worker: WorkerToken, realm: str) -> None:
     if realm != worker.realm:
         raise Refused(
             "outside_of_token",
-            f"the work is in the environment {realm}, and the worker {worker.name} is for {worker.realm}",
-            hint=f"issue another token: comity worker issue NAME --realm {realm}",
+            f"This step runs in the environment {realm}, but the token for the worker {worker.name} is"
+            f" limited to {worker.realm}.",
+            hint=f"Issue a token for that environment: comity worker issue NAME --realm {realm}",
         )

@@ -39,13 +39,13 @@ class Cleared(Generic[U_co]):
 
     def __init__(self, request: Request[U_co], seal: _Seal) -> None:
         if seal is not _SEAL:
-            raise LocalProtocolError("only `clear` gives a clearance")
+            raise LocalProtocolError("a clearance can be created only by `clear`")
         self._request, self._call = request, running_call()
 
     @property
     def request(self) -> Request[U_co]:
         if self._call is not running_call():
-            raise LocalProtocolError("a clearance was kept beyond its call")
+            raise LocalProtocolError("a clearance was used outside the call that created it")
         return self._request
 
 

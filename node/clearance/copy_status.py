@@ -16,7 +16,7 @@ from comity.attestation.machines.releasing import ReleaseNeeds, recipients_waite
 from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.request import Remedy, Request, UnmetCondition
 from comity.node.client.forms import TermForm
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import named_here
 from comity.node.facts.results import (
@@ -50,7 +50,7 @@ def reason_of(unmet: UnmetCondition) -> str:
         return OUT_OF_DATE_WORDS
     if unmet.remedy is not Remedy.NEW_VERSION or unmet.cause.code.startswith("copy_"):
         return unmet.cause.message
-    return f"it was found wrong ({unmet.cause.in_words()})"
+    return f"it is no longer valid ({unmet.cause.in_words()})"
 
 
 def _state_after(ending: UnmetCondition) -> Literal["declined", "outdated"]:
@@ -67,7 +67,10 @@ def copy_causes(
         ended = copy_ended(version.body, request.receiver, state, reason, is_result=bool(request.results))
         return [replace(ended, message=reason) if has_copy else ended]
     hinted = ((condition.cause, condition.hint) for condition in unmet if condition.remedy is unmet[0].remedy)
-    causes = (replace(cause, message=f"{cause.message}; {hint}") if hint else cause for cause, hint in hinted)
+    causes = (
+        replace(cause, message=format_clause(cause.message, hint)) if hint else cause
+        for cause, hint in hinted
+    )
     return list({cause.message: cause for cause in causes}.values())
 
 
@@ -124,8 +127,13 @@ def results_of(core: CoalitionCore, record: VersionRecord) -> list[Result]:
     """
     recipients = recipients_waited_for(core.holdings, record) if record.member == core.identity.member else []
     if not recipients:
-        text = f"version {record.body.generation} of {named_here(core, record.body.asset)} never waited for an approval"
-        raise Refused("not_found", text, 404, "`comity release list` names the results that wait")
+        text = (
+            f"Version {record.body.generation} of {named_here(core, record.body.asset)} was never held for"
+            " approval."
+        )
+        raise Refused(
+            "not_found", text, 404, "To see which results are awaiting approval, run `comity release list`."
+        )
     return [result_of(core, record, to) for to in recipients]
 
 

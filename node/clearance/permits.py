@@ -23,13 +23,15 @@ from comity.protocol.bodies.execution import Actuation, Ask, Start, Vote
 
 
 def _lapsed(core: CoalitionCore, reason: str) -> UnmetCondition:
-    return UnmetCondition(TermForm("permit_expired", message=f"ask again: {reason}"), core)
+    return UnmetCondition(
+        TermForm("permit_expired", message=f"a new permit is required because {reason}"), core
+    )
 
 
 def permit_is_not_expired(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if core.clock.now() >= permit.body.expires:
-            yield _lapsed(core, "the permit has expired")
+            yield _lapsed(core, "the current one has expired")
 
 
 def work_may_go_on(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -37,7 +39,7 @@ def work_may_go_on(request: Request[Use]) -> Iterator[UnmetCondition]:
     for held in request.permits:
         expires = held.intent.body.expires if _has_open_start(held) else held.permit.body.expires
         if held.core.clock.now() >= max(expires, held.permit.body.expires):
-            yield _lapsed(held.core, "the permit has expired")
+            yield _lapsed(held.core, "the current one has expired")
 
 
 def _has_open_start(held: HeldPermit) -> bool:
@@ -49,14 +51,16 @@ def _has_open_start(held: HeldPermit) -> bool:
 def permit_is_of_this_epoch(request: Request[Use]) -> Iterator[UnmetCondition]:
     for core, _, permit in request.permits:
         if permit.body.epoch != core.holdings.epoch.id:
-            yield _lapsed(core, "members or rules have changed since the permit was given")
+            yield _lapsed(
+                core, "the coalition's members or policies have changed since the current one was issued"
+            )
 
 
 def owners_have_the_same_rules(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No owner of an input has published rules since the members were asked."""
     for core, intent, permit in request.permits:
         for owner in owners_with_new_rules(core.holdings, intent, permit):
-            yield _lapsed(core, f"the rules of the owner {owner} have changed since the permit was given")
+            yield _lapsed(core, f"{owner} has changed its owner policy since the current one was issued")
 
 
 def permit_has_its_certificate(request: Request[Use]) -> Iterator[UnmetCondition]:
@@ -66,12 +70,12 @@ def permit_has_its_certificate(request: Request[Use]) -> Iterator[UnmetCondition
         votes = {vote.id: vote for vote in holdings.get_all(permit.body.votes, Vote)}
         problem = permit_problem(permit, intent, votes, holdings.epoch)
         if problem is not None:
-            text = f"the permit does not count: {cause_form(problem.cause).in_words()}"
+            text = f"the permit is invalid: {cause_form(problem.cause).in_words()}"
             yield UnmetCondition(TermForm("key_refused", message=text), core)
         ask = holdings.get(permit.body.ask, Ask)
         if ask is None or not all(map(holdings.get, ask.body.relied)):
             yield UnmetCondition(
-                TermForm("key_refused", message="records on which the permit rests are missing"), core
+                TermForm("key_refused", message="records that the permit depends on are missing"), core
             )
 
 
@@ -79,7 +83,7 @@ def nothing_is_adverse(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No later record speaks against the permit, its inputs, its approvals, its credentials or their delegations."""
     for core, intent, permit in request.permits:
         if is_spoken_against(core.holdings, intent, permit):
-            text = "a record that came after the decision speaks against it"
+            text = "a record received after the decision, such as a revocation, invalidates the permit"
             yield UnmetCondition(TermForm("adverse_held", message=text), core)
 
 
@@ -90,9 +94,14 @@ def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
         epoch, votes = holdings.epochs.get(permit.body.epoch), holdings.get_all(permit.body.votes, Vote)
         voters = doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
         if voters:
-            text = f"without {' and '.join(voters)}, shown to have voted twice, the permit has no quorum"
+            text = (
+                f"the permit no longer has a quorum, because {' and '.join(voters)} cast conflicting votes"
+                " that are now excluded"
+            )
             yield UnmetCondition(
-                TermForm("voted_twice", message=text), core, hint="ask again: the others' votes may suffice"
+                TermForm("voted_twice", message=text),
+                core,
+                hint=("Resubmit the step. The remaining members' votes may be enough."),
             )
 
 
@@ -109,9 +118,10 @@ def nothing_leaves_by_restored_rules(request: Request[Use]) -> Iterator[UnmetCon
     for core, intent, _ in (held for held in request.permits if held.core.is_alone):
         for asset in sorted(leaving.intersection(group.asset for group in intent.body.classes)):
             doubt = (
-                f"{core.name} may have changed its rules for {named_here(core, asset)} since, which leaves"
+                f"{core.name} may have changed its rules for {named_here(core, asset)} since then. That asset sends"
+                " data outside the organization"
             )
-            yield UnmetCondition.of(restore_refusal(core, f"{doubt} the organization"), asset)
+            yield UnmetCondition.of(restore_refusal(core, doubt), asset)
 
 
 def named_lists_are_current(request: Request[Use]) -> Iterator[UnmetCondition]:

@@ -48,11 +48,15 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
         ):
             if core.coalitions.has_dismissed(holder):
                 text = (
-                    f"the coalition {holder.name} has decided on {asset}, and has dismissed this organization"
+                    f"{asset} was decided by the coalition {holder.name}, which has since removed your"
+                    " organization"
                 )
                 leave = f"comity coalition leave --at-once --coalition {holder.coalition.hex()[:16]}"
                 yield UnmetCondition(
-                    TermForm("member_left", message=text), None, asset, f"to go on without its rules: {leave}"
+                    TermForm("member_left", message=text),
+                    None,
+                    asset,
+                    f"To continue without that coalition's rules, run: {leave}",
                 )
 
 
@@ -69,7 +73,7 @@ def asset_is_shared(request: Request[Use]) -> Iterator[UnmetCondition]:
 def share_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
     """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
     if request.core.restored.unconfirmed() is not None:
-        yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since"))
+        yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since then"))
 
 
 def _unmet_releases(
@@ -157,11 +161,11 @@ def _why_answer_is_withheld(core: CoalitionCore, answer: VersionRecord, receiver
         if question is None or offer is None:
             continue
         if receiver != question.member:
-            return f"only {question.member} has asked for it"
+            return f"only {question.member}, which submitted the query, can receive it"
         if is_withdrawn(holder.holdings, offer):
-            return "its offer is withdrawn or replaced"
+            return "the offer it was based on was withdrawn or replaced"
         return why_not_taken(holder, question)
-    return "this node does not hold its question and its offer"
+    return "this node does not have the query and offer that it was based on"
 
 
 # Results
@@ -189,7 +193,7 @@ def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
             if set(classes).isdisjoint(lacks.each_version):
                 continue
             person = getattr(credential_of(core, answer), "subject", "")
-            text = f"{person} has declined it: {named(str(answer.body.parameters.get('reason', '')))}"
+            text = f"{person} declined it: {named(str(answer.body.parameters.get('reason', '')))}"
             yield UnmetCondition(TermForm("copy_declined", message=text), core, result.body.asset)
 
 

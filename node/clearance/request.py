@@ -11,7 +11,7 @@ from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
 from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.releasing import ReleaseNeeds
 from comity.node.client.forms import TermForm
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.results import VersionRecord, is_result, lacking_for, merged
@@ -72,7 +72,8 @@ class UnmetCondition:
 
     @classmethod
     def of(cls, refusal: Refused, asset: str = "") -> UnmetCondition:
-        return cls(TermForm(refusal.code, message=refusal.message), None, asset, refusal.hint, refusal.status)
+        cause = TermForm(refusal.code, message=format_clause(refusal.message))
+        return cls(cause, None, asset, refusal.hint, refusal.status)
 
 
 class MissingReleases(NamedTuple):

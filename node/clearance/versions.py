@@ -93,8 +93,8 @@ def _why_coalition_must_decide(other: CoalitionCore, core: CoalitionCore, versio
         return ""
     later = (restore for restore in core.restored.read() if not restore.predates(version.record))
     if any(restore.backup <= version.header.at for restore in later):
-        return f"it was made after the backup, and the restore has lost its record in {other.name}"
-    reason = f"{other.name} has never decided on it, and its rules would hold it back"
+        return f"it was created after the backup, so its record in {other.name} was lost in the restore"
+    reason = f"{other.name} never voted on it, and that coalition's rules would restrict it"
     if any(bundle.policy.releases for bundle in other.policies):
         return reason
     intent = core.holdings.get(version.body.intent, Intent)
@@ -120,7 +120,7 @@ def restore_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
         return
     for core, version in request.records:
         if core.is_alone:
-            doubt = f"{core.name} may have changed its rules since, or invalidated this version"
+            doubt = f"{core.name} may have changed its rules or invalidated this version since then"
             yield UnmetCondition.of(restore_refusal(core, doubt), version.body.asset)
 
 
@@ -135,5 +135,8 @@ def is_sealed_if_it_must_be(request: Request[Use]) -> Iterator[UnmetCondition]:
             remedy = (
                 "materialize it again" if request.use == "fetch" else "run `comity key seal` on its store"
             )
-            text = f"policy seals {asset}, and this version is in clear: {remedy}"
+            text = (
+                f"the policy requires {asset} to be sealed, but this version is unencrypted. To fix this,"
+                f" {remedy}"
+            )
             yield UnmetCondition(TermForm("copy_not_sealed", {"asset": asset}, message=text), None, asset)

@@ -41,7 +41,7 @@ class Cancel:
         """Raises: ConnectionAbortedError: the call is cancelled already."""
         with self._lock:
             if self._is_set:
-                raise ConnectionAbortedError("the call was cancelled")
+                raise ConnectionAbortedError("the call was canceled")
             self._socket = connected
 
 

@@ -33,13 +33,17 @@ def _doc(text: str, **bounds: Any) -> msgspec.Meta:
 
 
 _Sql: TypeAlias = Annotated[
-    str, _doc("One SELECT in the SQL of DuckDB.", min_length=1, max_length=STATEMENT_CHARS_MAX)
+    str, _doc("A single SELECT statement in DuckDB SQL.", min_length=1, max_length=STATEMENT_CHARS_MAX)
 ]
 _Purpose: TypeAlias = Annotated[
-    str, _doc("The purpose of the work. It is only needed if there are several.", max_length=64)
+    str,
+    _doc(
+        "Purpose of the request. Required only if your credential allows more than one purpose.",
+        max_length=64,
+    ),
 ]
-_Asset: TypeAlias = Annotated[str, _doc("The name of an asset, such as drafts/by_age.", max_length=255)]
-_Request: TypeAlias = Annotated[str, _doc("The `request` of an earlier answer.", max_length=64)]
+_Asset: TypeAlias = Annotated[str, _doc("Asset name, such as drafts/by_age.", max_length=255)]
+_Request: TypeAlias = Annotated[str, _doc("The `request` ID returned by an earlier call.", max_length=64)]
 
 
 class _Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -52,9 +56,11 @@ class Assets(_Arguments, frozen=True):
     Call it first. If a column has no type here, `DESCRIBE table` in `query` gives it.
     """
 
-    containing: Annotated[str, _doc("Only assets whose name contains this text.", max_length=255)] = ""
+    containing: Annotated[str, _doc("Only list assets whose name contains this string.", max_length=255)] = ""
     purpose: _Purpose = ""
-    after: Annotated[str, _doc("The last `asset` of an answer that was cut.", max_length=512)] = ""
+    after: Annotated[
+        str, _doc("For pagination, the last `asset` in the previous, truncated response.", max_length=512)
+    ] = ""
 
 
 class Query(_Arguments, frozen=True):
@@ -64,7 +70,7 @@ class Query(_Arguments, frozen=True):
     """
 
     sql: _Sql
-    rows: Annotated[int, _doc("The most rows to return.", ge=1, le=ROWS_MAX)] = ROWS_USUAL
+    rows: Annotated[int, _doc("Maximum number of rows to return.", ge=1, le=ROWS_MAX)] = ROWS_USUAL
     purpose: _Purpose = ""
 
 
@@ -91,7 +97,7 @@ class Wait(_Arguments, frozen=True):
     """Wait for the decision on a deferred `query` or `make`, and then do it. Call it again if it is still deferred."""
 
     request: _Request
-    seconds: Annotated[int, _doc("How long to wait at most.", ge=0, le=600)] = WAIT_S_USUAL
+    seconds: Annotated[int, _doc("Maximum number of seconds to wait.", ge=0, le=600)] = WAIT_S_USUAL
 
 
 class Why(_Arguments, frozen=True):

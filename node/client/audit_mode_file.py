@@ -121,10 +121,11 @@ def read_observed(home: Path) -> Observed:
     except FileNotFoundError:
         return Observed()
     except OSError as exc:
-        raise ConfigError(f"{path} cannot be read: {exc.strerror}") from exc
+        raise ConfigError(f"Cannot read {path}: {exc.strerror}.") from exc
     try:
         return Observed(msgspec.json.decode(data, type=tuple[str, ...]))
     except msgspec.DecodeError as exc:
         raise ConfigError(
-            f"{path} is not what `comity audit-mode` writes: {exc}. Delete it to enforce all policy"
+            f"{path} is not a valid audit mode file. If you delete it, policies will be enforced on all"
+            f" assets. Parse error: {exc}"
         ) from exc

@@ -55,14 +55,21 @@ def chosen(coalitions: Sequence[HomeCoalition], named: str = "") -> HomeCoalitio
         if named in ("", entry.name) or (is_id and entry.coalition.startswith(named))
     ]
     if not fitting:
-        has = f"It belongs to: {listed(coalitions)}" if coalitions else "It belongs to none yet"
+        has = (
+            f"Its coalitions are: {listed(coalitions)}."
+            if coalitions
+            else "It has not joined any coalition yet."
+        )
         raise Refused(
-            UNKNOWN, f"this node has no coalition {named!r:.80}. {has}", 409, "comity coalition list"
+            UNKNOWN,
+            f"This node is not in a coalition named {named!r:.80}. {has}",
+            409,
+            "To list its coalitions, run: comity coalition list",
         )
     first, *others = present(fitting)
     if others:
-        message = f"several coalitions could be meant: {listed([first, *others])}"
-        hint = f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
+        message = f"More than one coalition matches: {listed([first, *others])}."
+        hint = f"Choose one with --coalition NAME or the {COALITION_VARIABLE} environment variable."
         raise UndecidedError("coalition_missing", message, 409, hint)
     return first
 

@@ -23,13 +23,15 @@ LABELS_MAX: Final = 200
 """A text with more different values is no list of labels. There are about so many countries."""
 PERSONS: Final = "names of persons"
 _NEARLY_ALL: Final = 0.9
+_CONTACT_LABELS: Final = {"e-mail addresses": "email addresses", "telephone numbers": "phone numbers"}
+"""Display names for the `ContactKind` values that are spelled differently in the API."""
 _TYPE_WORDS: Final[dict[ShapeType, str]] = {
     "text": "text",
-    "whole": "whole numbers",
+    "whole": "integers",
     "fraction": "numbers",
     "time": "dates or times",
-    "boolean": "true or false",
-    "nested": "lists or fields",
+    "boolean": "booleans",
+    "nested": "lists or structs",
     "other": "values of another type",
 }
 
@@ -47,7 +49,7 @@ class ColumnCopy:
     """False if the column has only some values of the source, among other values."""
 
     def in_words(self) -> str:
-        return f"`{self.column}` holds {'the' if self.is_whole else 'some'} values of `{self.source}`"
+        return f"`{self.column}` contains {'the' if self.is_whole else 'some'} values from `{self.source}`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,15 +110,15 @@ class ColumnShape:
         """Such as "text, nearly all distinct"."""
         what = _TYPE_WORDS[self.type]
         if self.digits > 1:
-            what += f" of {self.digits} digits"
+            what += f" with {self.digits} digits"
         if self.contact:
-            what += f" with {self.contact}"
+            what += f" containing {_CONTACT_LABELS.get(self.contact, self.contact)}"
         if not self.rows:
             return f"{what}, no values"
         if self.type in ("boolean", "nested"):
             return what
         if self.distinct == 1:
-            return f"{what}, one value"
+            return f"{what}, one distinct value"
         if self.distinct >= _NEARLY_ALL * self.rows:
             return f"{what}, nearly all distinct"
-        return f"{what}, {self.distinct:,} different values in {self.rows:,} rows"
+        return f"{what}, {self.distinct:,} distinct values in {self.rows:,} rows"

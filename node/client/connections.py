@@ -84,31 +84,32 @@ class UnixAddress:
         if isinstance(exc, FileNotFoundError | ConnectionRefusedError):
             if has_process(self.path.parent):
                 return NodeStartingError(
-                    f"the Comity node of {self.path.parent} is starting, and does not answer yet",
-                    hint="to wait for it: comity node status --until quorum",
+                    f"The Comity node in {self.path.parent} is still starting.",
+                    hint="To wait for it, run `comity node status --until quorum`.",
                 )
             return NodeNotRunningError(
-                f"no Comity node listens on {self.path}",
-                hint=f"start it with `comity node start --home {self.path.parent}`",
+                f"No Comity node is listening on {self.path}.",
+                hint=f"Start the node with `comity node start --home {self.path.parent}`.",
             )
         if isinstance(exc, TimeoutError):
             return NodeTimeoutError(
-                f"the node on {self.path} did not answer within {timeout_s:g} s",
-                hint="`comity node status` says whether it is busy or starting",
+                f"The node at {self.path} did not respond within {timeout_s:g} s.",
+                hint="Run `comity node status` to see whether it is busy or still starting.",
             )
         if isinstance(exc, PermissionError):
-            return NodeUnreachableError(f"this user may not open {self.path}", hint=OTHER_USER)
+            return NodeUnreachableError(f"You do not have permission to open {self.path}.", hint=OTHER_USER)
         return NodeUnreachableError(f"{self.path}: {exc}")
 
 
 AT_A_WORKER: Final = (
-    "this environment has the variables of a worker, which only runs steps. `comity worker check` tests them; type this"
-    " command on the node's machine, as its user"
+    "This environment is configured as a worker, which can only run steps. Run this command on the node's"
+    " machine, as the user that runs the node. To test the worker's configuration, run `comity worker"
+    " check`."
 )
 """Cure for a command that needs a node's home, in the environment of a worker."""
 OTHER_USER: Final = (
-    "only the node's own user reads the node directory. Give this program a token of its own: `comity worker issue`"
-    " prints the variables for it"
+    "Only the user that runs the node can read the node directory. To give this program its own token, run"
+    " `comity worker issue` and set the environment variables that it prints."
 )
 
 
@@ -158,18 +159,23 @@ class TlsAddress:
     def failure(self, exc: OSError, timeout_s: float) -> NodeError:
         if isinstance(exc, ssl.SSLCertVerificationError):
             return NodeCertificateError(
-                f"{self} is not shown to be the node: {exc.verify_message}",
-                hint=f"{CA_VARIABLE} is the certificate that `comity worker issue` printed, and `names` under [workers]"
-                " in the node's node.toml has the host",
+                f"Cannot verify the node's certificate at {self}: {exc.verify_message}",
+                hint=(
+                    f"Make sure that {CA_VARIABLE} contains the certificate printed by `comity worker"
+                    " issue`, and that the host is listed in `names` under [workers] in the node's"
+                    " node.toml."
+                ),
             )
         if isinstance(exc, ConnectionRefusedError):
             return NodeNotRunningError(
-                f"no Comity node listens on {self}",
-                hint="wait if the node is just starting. Otherwise start it, with `listen` under [workers] in its"
-                " node.toml",
+                f"No Comity node is listening on {self}.",
+                hint=(
+                    "If the node is starting, wait a moment. Otherwise, set `listen` under [workers] in its"
+                    " node.toml and start it."
+                ),
             )
         if isinstance(exc, TimeoutError):
-            return NodeTimeoutError(f"the node on {self} did not answer within {timeout_s:g} s")
+            return NodeTimeoutError(f"The node at {self} did not respond within {timeout_s:g} s.")
         return NodeUnreachableError(f"{self}: {exc}")
 
 
@@ -205,7 +211,8 @@ class WorkerAccess:
             ConfigError: a value is not what it has to be.
         """
         wanted = (
-            f"{NODE_VARIABLE}: {self.node!r:.80} is not https://HOST:PORT, as `comity worker issue` prints it"
+            f"{NODE_VARIABLE} must have the format https://HOST:PORT, got {self.node!r:.80}. Use the value"
+            " printed by `comity worker issue`."
         )
         try:
             parts = urlsplit(self.node)
@@ -230,14 +237,14 @@ def worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess |
     if environment.get(HOME_VARIABLE):
         named = next(name for name, value in variables.items() if value)
         raise ConfigError(
-            f"{HOME_VARIABLE} and {named} are both set: a program beside the node needs only {HOME_VARIABLE}, a worker"
-            f" only {', '.join(WORKER_VARIABLES)}"
+            f"{HOME_VARIABLE} and {named} cannot both be set. On the node's machine, set only"
+            f" {HOME_VARIABLE}. On a worker, set only {', '.join(WORKER_VARIABLES)}."
         )
     missing = [name for name, value in variables.items() if not value]
     if missing:
         raise ConfigError(
-            f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} not set: a worker needs"
-            f" {', '.join(WORKER_VARIABLES)}, as `comity worker issue` prints them"
+            f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} not set. A worker needs all of"
+            f" the variables printed by `comity worker issue`: {', '.join(WORKER_VARIABLES)}."
         )
     return WorkerAccess(*variables.values())
 
@@ -252,8 +259,8 @@ def _tls_context(ca: str) -> ssl.SSLContext:
         context.load_verify_locations(cadata=_certificates(ca))
     except (ssl.SSLError, ValueError) as exc:
         raise ConfigError(
-            f"{CA_VARIABLE} is not a certificate: it is the text that `comity worker issue` prints, PEM text, or the"
-            " path of a PEM file"
+            f"{CA_VARIABLE} is not a valid certificate. Set it to the value printed by `comity worker"
+            " issue`, a PEM certificate, or the path to a PEM file."
         ) from exc
     return context
 
@@ -275,8 +282,8 @@ def _read_ca_file(path: Path) -> str:
         with path.expanduser().open("rb") as file:
             data = file.read(CA_BYTES_MAX + 1)
     except (OSError, ValueError, RuntimeError) as exc:
-        reason = exc.strerror if isinstance(exc, OSError) else "this is not a path"
-        raise ConfigError(f"{CA_VARIABLE}: {str(path)!r:.80} cannot be read: {reason}") from exc
+        reason = exc.strerror if isinstance(exc, OSError) else "invalid path"
+        raise ConfigError(f"{CA_VARIABLE}: cannot read {str(path)!r:.80}: {reason}.") from exc
     if len(data) > CA_BYTES_MAX:
-        raise ConfigError(f"{CA_VARIABLE}: {path} is longer than {CA_BYTES_MAX} bytes")
+        raise ConfigError(f"{CA_VARIABLE}: {path} is larger than {CA_BYTES_MAX} bytes.")
     return data.decode("ascii", errors="replace")

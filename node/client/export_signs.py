@@ -87,7 +87,7 @@ def suggest_export(asset: str, *, group: str = "", folder: str = "", schema: str
             None if _IMPORT_FOLDER.search(text) else _EXPORT_FOLDER.search(text)
         )
         if match:
-            return f"the word {match[2]} in its {where}"
+            return f"the word '{match[2]}' in its {where}"
     return ""
 
 
@@ -112,9 +112,9 @@ def sign_of_leaving(
         published: whether Comity's store copies it for partners.
     """
     if published:
-        return "its IO manager copies it for partners"
+        return "its IO manager copies it to partners"
     places = {"its name": asset, "its group": group, "its folder": folder}
     if store:
         places[f"its IO manager {store[0]}"] = re.sub(r"([a-z])([A-Z])", r"\1_\2", " ".join(store))
     matches = ((where, _LEAVING.search(text.lower())) for where, text in places.items())
-    return next((f"the word {match[2]} in {where}" for where, match in matches if match), "")
+    return next((f"the word '{match[2]}' in {where}" for where, match in matches if match), "")

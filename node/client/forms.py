@@ -163,9 +163,11 @@ class SourcesForm:
         wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
         used = {at for positions in wanted.values() for at in positions}
         if not all(0 <= at < len(self.lists) for at in used):
-            raise Refused("form_invalid", "sources: an asset names a list that is not there", 422)
+            raise Refused(
+                "form_invalid", "An asset in `sources` refers to a file list that does not exist.", 422
+            )
         if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
-            raise Refused("form_invalid", f"sources: at most {SOURCE_FILES_MAX} files", 422)
+            raise Refused("form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422)
         listed = {
             at: list_digest({path: id_in_form(digest, "sources") for path, digest in self.lists[at].items()})
             for at in used

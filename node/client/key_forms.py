@@ -76,7 +76,8 @@ def ciphers(module: str = "cobblestone") -> Any:
         return importlib.import_module(f"cryptography.{module}")
     except ImportError:
         raise ConfigError(
-            "sealed assets need a newer `cryptography`: pip install 'cryptography>=50'"
+            "Sealed assets require a newer version of `cryptography`. To upgrade it, run:",
+            command="pip install 'cryptography>=50'",
         ) from None
 
 
@@ -97,7 +98,7 @@ def wrap(keys: Keys, recipient: bytes) -> bytes:
         public = X25519PublicKey.from_public_bytes(recipient)
         return bytes(_suite().encrypt(msgspec.msgpack.encode(list(keys.items())), public, info=_INFO))
     except ValueError:
-        raise ConfigError("the recipient is not a usable X25519 key") from None
+        raise ConfigError("The recipient key is not a valid X25519 key.") from None
 
 
 class Unwrapper:
@@ -118,4 +119,4 @@ class Unwrapper:
             pairs = _suite().decrypt(wrapped, self._private, info=_INFO)
             return dict(msgspec.msgpack.decode(pairs, type=_Pairs))
         except (InvalidTag, ValueError, msgspec.DecodeError):
-            raise ConfigError("the keys that the writer has sent cannot be unwrapped") from None
+            raise ConfigError("Cannot decrypt the keys received from the asset's writer.") from None

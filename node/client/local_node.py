@@ -94,12 +94,12 @@ class LocalNode:
         """The sentences for the log of the step that starts the node."""
         if self.ruled:
             return (
-                f"a local node starts, with the rules in {self.rules}. This is a preview: its data are kept in"
-                f" {self.data}"
+                f"Starting a local node with the rules in {self.rules}. This is a preview, and its data is"
+                f" stored in {self.data}"
             )
         return (
-            "a local node starts. The project has no rules, so its steps run as before, and the node notes them. To"
-            f" write the first rules: comity policy template {self.rules}"
+            "Starting a local node. The project has no rules yet, so steps run unchanged and the node only"
+            f" observes them. To create your first rules, run: comity policy template {self.rules}"
         )
 
     def said_of_reviews(self) -> str:
@@ -109,7 +109,10 @@ class LocalNode:
                 self.digest_in_force() != self.rules_digest() or not is_listening(self.home)
             )
             if is_new and any(_NEEDS_REVIEW.search(path.read_bytes()) for path in self.rules.glob("*.cedar")):
-                return "a local node leaves out the rules that need a code review or a voucher. Production does not"
+                return (
+                    "The local node skips rules that require a code review or a voucher. Those rules still"
+                    " apply in production."
+                )
         return ""
 
     def rules_digest(self) -> str:
@@ -125,7 +128,7 @@ class LocalNode:
                 for path in sorted(files):
                     digest.update(f"{path.name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}\0".encode())
             except OSError as exc:
-                raise ConfigError(f"{exc.filename}: cannot be read: {exc.strerror}") from exc
+                raise ConfigError(f"Cannot read {exc.filename}: {exc.strerror}.") from exc
         return digest.hexdigest()
 
     def digest_in_force(self) -> str:
@@ -170,7 +173,7 @@ class LocalNode:
                     (self.state / _PROJECT_FILE).write_text(str(self.project))
                     self._spawn(action, lock)
         except OSError as exc:
-            raise ConfigError(f"the local node cannot be started in {self.state}: {exc}") from exc
+            raise ConfigError(f"Cannot start the local node in {self.state}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
         """Run `comity.node.local`, and wait until it reports that the node answers, or an error."""
@@ -195,10 +198,12 @@ class LocalNode:
         ):
             if process.stdout is None or not select.select([process.stdout], [], [], START_S)[0]:
                 os.killpg(process.pid, signal.SIGKILL)
-                raise ConfigError(f"the local node did not start within {START_S:g} s; its log is {self.log}")
+                raise ConfigError(
+                    f"The local node did not start within {START_S:g} s. Check its log: {self.log}"
+                )
             line = process.stdout.readline(_ANSWER_BYTES)
         if not line:
-            raise ConfigError(f"the local node did not start; its log is {self.log}")
+            raise ConfigError(f"The local node failed to start. Check its log: {self.log}")
         report = json.loads(line)
         if "error" in report:
             raise ConfigError(str(report["error"]))
@@ -233,7 +238,8 @@ def _locked(path: Path, log: Path) -> Generator[int, None, None]:
             except BlockingIOError:
                 if time.monotonic() > deadline:
                     raise ConfigError(
-                        f"another process has been starting the local node for {2 * START_S:g} s; its log is {log}"
+                        f"Timed out after {2 * START_S:g} s waiting for another process to start the local"
+                        f" node. Check its log: {log}"
                     ) from None
                 time.sleep(POLL_S)
         yield descriptor
@@ -310,5 +316,5 @@ def state_folder() -> Path:
         return Path(named if Path(named).is_absolute() else Path.home() / ".local" / "state") / "comity"
     except RuntimeError as exc:
         raise ConfigError(
-            f"a local node needs a folder for its state: set HOME or XDG_STATE_HOME ({exc})"
+            f"Cannot find a directory for the local node's state. Set HOME or XDG_STATE_HOME. Details: {exc}"
         ) from exc

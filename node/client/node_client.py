@@ -174,7 +174,8 @@ class NodeClient:
     def __init__(self, socket_path: Path | str, token: str, timeout_s: float = TIMEOUT_S) -> None:
         if not token or not token.isascii() or not token.isprintable() or " " in token:
             raise ConfigError(
-                "a node's token is one printable ASCII word. Copy it from its file in the node directory"
+                "A node token must be printable ASCII with no spaces. Copy it from the token file in the"
+                " node directory."
             )
         self.socket_path = Path(socket_path)
         """The node's socket; an empty path if the client is that of a worker."""
@@ -197,25 +198,34 @@ class NodeClient:
             # An operator may also look. So a lost token stops nobody until the node starts again and makes it.
             path = path.with_name("operator")
         if not path.parent.exists() and not (Path(home) / _SETTINGS_NAME).exists():
-            cure = AT_A_WORKER if os.environ.get(NODE_VARIABLE) else "`comity node init` makes one"
-            raise ConfigError(f"there is no node directory at {home}: {cure}")
+            cure = AT_A_WORKER if os.environ.get(NODE_VARIABLE) else "Create one with `comity node init`."
+            raise ConfigError(f"There is no node directory at {home}. {cure}")
         try:
             with path.open("rb") as file:
                 data = file.read(TOKEN_BYTES_MAX + 1)
         except OSError as exc:
             how = how_to_stop(Path(home) / _SOCKET_NAME)
-            first = f"stop the node ({how}). Then " if how else ""
-            cure = f"{first}start it with `comity node start --home {shlex.quote(str(home))}`, which makes the token"
+            first = f"stop the node ({how}), then " if how else ""
+            cure = (
+                f"To create the token, {first}start the node with `comity node start --home"
+                f" {shlex.quote(str(home))}`."
+            )
             hint = OTHER_USER if isinstance(exc, PermissionError) else cure
-            raise ConfigError(f"the token {path} cannot be read ({exc.strerror}); {hint}") from exc
+            raise ConfigError(f"Cannot read the token file {path}: {exc.strerror}. {hint}") from exc
         try:
             token = data.decode("ascii").strip()
         except UnicodeDecodeError as exc:
-            raise ConfigError(f"{path} does not hold a token: it is not ASCII text") from exc
+            raise ConfigError(
+                f"{path} does not contain a valid token, because it is not ASCII text."
+            ) from exc
         if len(data) > TOKEN_BYTES_MAX:
-            raise ConfigError(f"{path} does not hold a token: it is longer than {TOKEN_BYTES_MAX} bytes")
+            raise ConfigError(
+                f"{path} does not contain a valid token, because it is larger than {TOKEN_BYTES_MAX} bytes."
+            )
         if not token:
-            raise ConfigError(f"{path} is empty: remove it, and `comity node start` makes a new token")
+            raise ConfigError(
+                f"{path} is empty. Delete it and run `comity node start` to create a new token."
+            )
         try:
             client = cls(Path(home) / _SOCKET_NAME, token, timeout_s)
         except ConfigError as exc:
@@ -694,7 +704,7 @@ class NodeClient:
         `repeats_s` is how many seconds ago the same request was sent first, if its answer was lost.
         """
         if not 0.0 <= wait_s <= WAIT_S_MAX:
-            raise FormInvalidError(f"a wait of {wait_s:g} s is not between 0 and {WAIT_S_MAX:g} s")
+            raise FormInvalidError(f"The wait time must be between 0 and {WAIT_S_MAX:g} s, got {wait_s:g} s.")
         timeout_s = self.timeout_s + wait_s
         headers = {"Authorization": f"Bearer {self._token}", "Accept": "application/json"}
         if body is not None:
@@ -713,7 +723,7 @@ class NodeClient:
             raise self._address.failure(exc, timeout_s) from exc
         except http.client.HTTPException as exc:
             raise AnswerInvalidError(
-                f"the answer to {method} {path} is not HTTP: {type(exc).__name__}"
+                f"The response to {method} {path} is not valid HTTP ({type(exc).__name__})."
             ) from exc
         finally:
             connection.close()
@@ -742,13 +752,13 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
     while part := response.read(_CHUNK_BYTES):
         size += len(part)
         if size > bytes_max:
-            raise AnswerInvalidError(f"the node's answer is larger than {bytes_max} bytes")
+            raise AnswerInvalidError(f"The node's response is larger than {bytes_max} bytes.")
         if time.monotonic() > deadline:
             raise TimeoutError
         parts.append(part)
     if response.length:
         # http.client ends a read(amount) at the end of the stream without saying that bytes are missing.
-        raise AnswerInvalidError(f"the node's answer ends {response.length} bytes too early")
+        raise AnswerInvalidError(f"The node's response is truncated ({response.length} bytes are missing).")
     return b"".join(parts)
 
 
@@ -757,8 +767,10 @@ def _decoded(data: bytes, answer: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=answer)
     except (msgspec.DecodeError, RecursionError) as exc:
-        message = f"the node's answer is not the promised form: {exc}"
-        raise AnswerInvalidError(message, hint="the node and the client may have different versions") from exc
+        message = f"The node's response has an unexpected format: {exc}"
+        raise AnswerInvalidError(
+            message, hint=("The node and the client may be running different versions of Comity.")
+        ) from exc
 
 
 def _decoded_json(data: bytes) -> Any:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.problems import Problem
+from comity.node.client.problems import Problem, join_sentences
 from comity.protocol.errors import ComityError
 
 
@@ -25,7 +25,7 @@ class NodeError(ComityError):
     def __init__(self, message: str, *, code: str = "", hint: str = "") -> None:
         from comity.node.client.retries import declared_retry
 
-        super().__init__(f"{message} ({hint})" if hint else message)
+        super().__init__(join_sentences(message, hint))
         self.code = code or self.default_code
         self.message = message
         self.hint = hint
@@ -129,12 +129,16 @@ _ERROR_OF_STATUS: Final[dict[int, type[NodeError]]] = {
     503: NoQuorumError,
 }
 HINTS: Final[dict[str, str]] = {
-    "token_wrong": "the token is that of another node, or was renewed: read it again from the node directory",
-    "role_forbidden": "use the token of the role that may do this: bridge, operator or reader",
-    "not_a_member": "join with `comity coalition join FILE`",
-    "no_quorum": "the node goes on by itself; `comity node status` shows which members are reachable",
-    "starting": "the node is starting; try again in a few seconds",
-    "node_fault": "the node's log says why",
+    "token_wrong": (
+        "The token belongs to a different node or was rotated. Reload it from the node directory."
+    ),
+    "role_forbidden": "Use the token for a role that allows this operation (bridge, operator, or reader).",
+    "not_a_member": "Join the coalition with `comity coalition join FILE`.",
+    "no_quorum": (
+        "The node retries automatically. Run `comity node status` to see which members are reachable."
+    ),
+    "starting": "The node is starting. Try again in a few seconds.",
+    "node_fault": "Check the node's log for details.",
 }
 
 
@@ -143,7 +147,7 @@ def error_of_answer(status: int, data: bytes) -> NodeError:
     try:
         problem = msgspec.json.decode(data, type=Problem)
     except (msgspec.DecodeError, RecursionError):
-        problem = Problem(code="", message=f"the node answered with status {status} and no reason")
+        problem = Problem(code="", message=f"The node returned status {status} without an explanation.")
     kind = NotAMemberError if problem.code == "not_a_member" else _ERROR_OF_STATUS.get(status)
     if kind is None:
         kind = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else AnswerInvalidError

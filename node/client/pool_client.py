@@ -87,8 +87,8 @@ def unsealed(file: FiguresFile, key: bytes | None) -> FiguresFile:
         decryptor = ciphers().Cobblestone256Decryptor(key or b"", heading)
         plain = decryptor.update(file.content[len(heading) : -ENDING.size]) + decryptor.finalize()
     except (InvalidTag, ValueError):
-        raise DecodeError("the sealed file is changed, or no key fits it") from None
+        raise DecodeError("the sealed file was modified, or the key does not match it") from None
     opened = FiguresFile(plain[:-CONTENT_SALT_BYTES], plain[-CONTENT_SALT_BYTES:])
     if opened.is_sealed or opened.digest != file.digest:
-        raise DecodeError("the sealed file has other content than it says")
+        raise DecodeError("the sealed file's content does not match its digest")
     return opened

@@ -35,6 +35,19 @@ class Refused(ComityError):  # noqa: N818  # it is an answer, not a fault
         self.hint = hint
 
 
+def join_sentences(*parts: str) -> str:
+    """Join the non-empty parts of a message, adding a period between parts that have no final punctuation."""
+    sentences = [part for part in parts if part]
+    closed = [part if part.endswith((".", "?", "!")) else f"{part}." for part in sentences[:-1]]
+    return " ".join([*closed, *sentences[-1:]])
+
+
+def format_clause(*parts: str) -> str:
+    """Join the parts of a message without a final period, so that a longer message can embed it."""
+    text = join_sentences(*parts)
+    return text if text.endswith("...") else text.removesuffix(".")
+
+
 def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: str) -> Refused:
     """The refusal if an id does not belong to a record of the wanted kind.
 
@@ -46,8 +59,8 @@ def not_found(record_id: bytes, kind: str, wanted: str, otherwise: str, hint: st
     named = record_id.hex()[:16]
     if not kind:
         return Refused("not_found", otherwise, 404, hint)
-    message = f"{named} is of kind {kind.replace('_', ' ')}, but {wanted} is needed here"
-    return Refused("not_found", message, 404, f"comity record show {named} says what it is")
+    message = f"Expected {wanted}, but {named} is a record of kind {kind.replace('_', ' ')}."
+    return Refused("not_found", message, 404, f"To inspect the record, run: comity record show {named}")
 
 
 def id_in_form(text: str, what: str) -> bytes:
@@ -61,7 +74,9 @@ def id_in_form(text: str, what: str) -> bytes:
     except ValueError:
         value = b""
     if len(value) != DIGEST_BYTES:
-        raise Refused("form_invalid", f"{what}: {text!r:.80} is not {2 * DIGEST_BYTES} hex digits", 422)
+        raise Refused(
+            "form_invalid", f"{what}: expected {2 * DIGEST_BYTES} hex digits, got {text!r:.80}.", 422
+        )
     return value
 
 

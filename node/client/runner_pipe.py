@@ -261,7 +261,9 @@ class Program:
             return msgspec.json.decode(line, type=Done)
         except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
             status = self.close()
-            raise ProgramEndedError(f"{exc} (status {status})", late=isinstance(exc, TimeoutError)) from exc
+            raise ProgramEndedError(
+                f"{exc} (exit status {status})", late=isinstance(exc, TimeoutError)
+            ) from exc
 
     def _answer(self, line: bytes, within_s: float, is_stopped: Callable[[], bool]) -> bytearray:
         if self._process is None or self._process.poll() is not None:
@@ -284,9 +286,9 @@ class Program:
             while not received.endswith(b"\n"):
                 events = ready.select(LOOK_S)
                 if is_stopped():
-                    raise InterruptedError("the job was cancelled")
+                    raise InterruptedError("the job was canceled")
                 if time.monotonic() >= ends:
-                    raise TimeoutError("the time is over")
+                    raise TimeoutError("the job timed out")
                 for key, _ in events:
                     if key.fileobj is process.stdin:
                         unsent = unsent[process.stdin.write(unsent) or 0 :]
@@ -295,7 +297,7 @@ class Program:
                     elif (part := os.read(key.fd, 1_048_576)) and len(received) < ANSWER_BYTES_MAX:
                         received += part
                     else:
-                        raise EOFError("it has ended without an answer")
+                        raise EOFError("the process exited without a result")
         return received
 
     def kill(self) -> None:

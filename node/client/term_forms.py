@@ -22,7 +22,7 @@ class TermForm:
         """The sentence. Without one, the code with its parameters, and the rule that says it."""
         listed = ", ".join(f"{name} {value}" for name, value in sorted(self.parameters.items()))
         text = f"{self.code} ({listed})" if listed else self.code
-        return self.message or (f"the rule {self.rule} says {text}" if self.rule else text)
+        return self.message or (f"{text}, from the rule {self.rule}" if self.rule else text)
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,9 +41,10 @@ from comity.protocol.writing.verified import VerifiedRecord
 def set_back(renewing: str) -> Refused:
     """The refusal of a node whose disk was set back. `renewing` is the command that ends it."""
     text = (
-        "this node signs nothing, because its disk was set back: its store lacks records that it has signed"
+        "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
+        " missing records that it previously signed."
     )
-    return Refused("store_set_back", text, 409, f"have the operator run `{renewing}`, and restart the node")
+    return Refused("store_set_back", text, 409, f"The operator must run `{renewing}` and restart the node.")
 
 
 class BaseCore(ABC):

@@ -362,7 +362,7 @@ class CoalitionCore(BaseCore):
         """
         page = decode_answer(payload)
         if not isinstance(page, PageFrame):
-            raise DecodeError("not a page")
+            raise DecodeError("the response is not a page of records")
         records = [decode_record(data) for data in page.epochs]
         commits = [record for record in records if record.header.kind == "commit"]
         epochs = [record for record in records if record.header.kind == "epoch"]
@@ -372,7 +372,9 @@ class CoalitionCore(BaseCore):
         newest = self.holdings.newest.number
         if coming >= EPOCHS_COMING_MAX and any(record.header.number > newest for record in epochs):
             # The page comes again, and its epochs are taken when the clock is right.
-            raise DecodeError(f"{coming} epochs before its own have not begun by this machine's clock")
+            raise DecodeError(
+                f"according to this machine's clock, {coming} earlier epochs have not started yet"
+            )
         return page
 
     def sentences(self) -> dict[str, str]:

@@ -43,8 +43,8 @@ THREADS_MAX: Final = 2
 """The thread that asks a witness, and one that still waits for a name server after its timeout."""
 _SIZE: Final = re.compile(rf"{NUMBER}\n".encode())
 _REFUSED: Final = (
-    "it says that this log does not continue the one that it has cosigned."
-    " If the node's disk was set back, run `comity key renew`"
+    "the witness reports that this log is inconsistent with the one it cosigned earlier. If the node's disk"
+    " was reverted to an earlier state, run `comity key renew`"
 )
 
 
@@ -91,10 +91,12 @@ class OutsideWitness:
         if status in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
             key = Verifier(origin, SIGNS, self._core.identity.author.signer.public)
             return Reply(
-                problem=f"it does not know this log (status {status})."
-                f" Check its URL, and ask its operator to register the origin {origin} with the key {key}"
+                problem=(
+                    f"the witness does not recognize this log (status {status}). Check its URL, and ask its"
+                    f" operator to register the origin {origin} with the key {key}"
+                )
             )
-        return Reply(problem=f"it answers with the status {status}. Check its URL")
+        return Reply(problem=f"the witness returned status {status}. Check its URL")
 
     async def _call(
         self, prefix: str, path: str, body: bytes | None, until: float
@@ -110,7 +112,7 @@ class OutsideWitness:
                 return await trio.to_thread.run_sync(
                     _send, route, body, opened, abandon_on_cancel=True, limiter=self._threads
                 )
-            return f"it does not answer in time{route}"
+            return f"the request timed out{route}"
         finally:
             hang_up(route.connection.sock, *opened)
 
@@ -128,9 +130,9 @@ def _send(route: Route, body: bytes | None, opened: list[socket.socket | None]) 
                 answer.status == HTTPStatus.TOO_MANY_REQUESTS
                 or answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR
             ):
-                return f"it is busy or has failed (status {answer.status}){route}"
+                return f"the witness is overloaded or had an internal error (status {answer.status}){route}"
             return answer.status, answer.read(NOTE_BYTES_MAX)
     except (OSError, http.client.HTTPException, ValueError) as exc:
-        return f"it cannot be reached{route}: {getattr(exc, 'strerror', None) or type(exc).__name__}"
+        return f"the witness is unreachable{route}: {getattr(exc, 'strerror', None) or type(exc).__name__}"
     finally:
         connection.close()

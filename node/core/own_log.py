@@ -129,7 +129,8 @@ class OwnLog:
         store, now, author = self._store, self._clock.now(), self._author
         if len(controls(store, "log_begins")) > len(self.logs):
             raise StoreError(
-                "the store was changed: it lacks a log that the node has begun. Restore a backup"
+                "The store was modified and is missing a log that this node started. Restore the node from"
+                " a backup."
             )
         origin = origin_of(author.member, self._coalition, author.signer.public, now if is_lost else 0)
         facts: dict[str, Parameter] = {"log": origin, "cause": "lost" if is_lost else "start"}
@@ -225,8 +226,11 @@ class OwnLog:
         if not reply.lines:
             self._sizes[witness] = request.old if size is None else size
             is_ahead = size is not None and size > sent.checkpoint.size
-            ahead = f"it says that it knows {size} records, more than the node's newest checkpoint has"
-            self.problems[witness] = ahead if is_ahead else reply.problem or "it does not cosign"
+            ahead = (
+                f"the witness reports {size} records, which is more than this node's latest checkpoint"
+                " contains"
+            )
+            self.problems[witness] = ahead if is_ahead else reply.problem or "the witness did not cosign"
             return size not in (None, request.old) and not is_ahead
         self._sizes[witness] = sent.checkpoint.size
         self.problems.pop(witness, None)
@@ -241,12 +245,12 @@ class OwnLog:
         note = Note(sent.note.text, whole.lines if whole is not None else ())
         valid = [(key, *dated) for key in reply.keys if (dated := note.cosignature(key))]
         if not valid:
-            return "its answer has no valid cosignature of its key"
+            return "the response does not contain a valid cosignature from the witness's key"
         key, at, line = valid[0]
         if at > self._clock.now() + COSIGNED_AHEAD_S:
-            return f"its clock is more than {COSIGNED_AHEAD_S} seconds ahead of this node's"
+            return f"the witness's clock is more than {COSIGNED_AHEAD_S} seconds ahead of this node's"
         if at < self._clock.now() - COSIGNED_WITHIN_S:
-            return f"its clock differs from this node's by more than {COSIGNED_WITHIN_S} seconds"
+            return f"the witness's clock is more than {COSIGNED_WITHIN_S} seconds behind this node's"
         if size < self.size and self._clock.now() >= self._whole_at + 2 * SIGN_EVERY_S:
             # A new time on an old checkpoint would make the records after it look late. The next checkpoint has them.
             return ""

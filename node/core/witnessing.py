@@ -38,10 +38,10 @@ AT_STOP_S: Final = 2.0
 """The time that witnesses have for the last checkpoint of a node that stops."""
 ASKS_FIRST_S: Final = 60.0
 """Seconds after a start in which a node signs no checkpoint, unless all witnesses have answered."""
-SILENT: Final = "it does not answer"
+SILENT: Final = "the witness is not responding"
 _REFUSALS: Final = {
-    "frame_wrong": "its node runs a version of Comity that cosigns nothing",
-    "certificate_ended": "it says that the certificate of this node has ended",
+    "frame_wrong": "the witness runs a version of Comity that does not support cosigning",
+    "certificate_ended": "the witness reports that this node's certificate is no longer valid",
 }
 
 
@@ -81,7 +81,7 @@ def peer_reply(core: CoalitionCore, node: str, data: bytes) -> Reply:
     try:
         answer = decode_answer(data)
     except DecodeError:
-        return Reply(problem="its answer cannot be read")
+        return Reply(problem="the witness's response cannot be parsed")
     if not isinstance(answer, CosignedFrame):
         code = answer.code if isinstance(answer, ProblemFrame) else ""
         return Reply(problem=_REFUSALS.get(code, ""))

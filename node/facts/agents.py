@@ -17,7 +17,7 @@ from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 def requests_of(core: CoalitionCore) -> AgentRequests:
     requests = core.coalitions.agent_requests
     if requests is None:
-        raise LocalProtocolError("this core keeps no requests of agents")
+        raise LocalProtocolError("this core does not store agent requests")
     return requests
 
 

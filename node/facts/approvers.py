@@ -48,16 +48,16 @@ PEOPLE_MAX: Final = 16
 
 _WORDS: Final = {
     OWN_INTENT: (
-        "it is your own intent, or the intent of somebody who delegated to you or to whom you delegated: "
-        "somebody else has to approve it"
+        "someone else must approve this intent, because it was submitted by you, by someone who delegated"
+        " to you, or by someone you delegated to"
     ),
-    "credential_taken_back": "your credential, or one above it, was revoked",
-    "not_wanted": "no intent here waits for an approval by somebody who holds {classes}",
-    "over": "it is {standing} already",
-    "closed": "the time in which it could be decided has ended",
-    "approved": "you have approved it already",
-    "requester_unknown": "the credential of the requester is not in order, so no approval counts",
-    "governance_missing": "the policy in force has not arrived here yet",
+    "credential_taken_back": "your credential, or one that it was delegated from, was revoked",
+    "not_wanted": "no intent on this node is waiting for approval from the authority class {classes}",
+    "over": "the intent is already {standing}",
+    "closed": "the deadline for deciding this intent has passed",
+    "approved": "you have already approved this intent",
+    "requester_unknown": "the requester's credential is invalid, so approvals have no effect",
+    "governance_missing": "this node has not received the active policy yet",
 }
 """The reasons why the page offers no button to approve, if the judgement has no sentence of its own."""
 

@@ -29,7 +29,9 @@ def governance_in(core: CoalitionCore) -> Governance:
     """
     governance = core.holdings.governance()
     if governance is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+        raise Refused(
+            "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
+        )
     return governance
 
 

@@ -78,7 +78,7 @@ def seen_in(row: Observation) -> Seen:
     try:
         return msgspec.json.decode(row.state, type=Seen)
     except msgspec.DecodeError as exc:
-        raise StoreError(f"the observation of {row.asset!r:.80} is damaged in the store") from exc
+        raise StoreError(f"The audit mode entry for {row.asset!r:.80} is corrupted in the store.") from exc
 
 
 def policy_in_force(core: CoalitionCore) -> str:

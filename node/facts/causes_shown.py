@@ -54,11 +54,12 @@ def _explain_empty_output(form: TermForm, causes: Sequence[Cause]) -> TermForm:
     if not names:
         return form
     columns = first_of([visible_word(column_as_written(name)) for name in sorted(names)])
-    message = f"{form.message}, and the withheld columns include {columns}"
+    message = f"{form.message}. The withheld columns include {columns}"
     if any(cause.code == "personal_kept" or "column_classes" in cause.parameters for cause in causes):
         message += (
-            " (if SQL here or upstream takes these columns from a whole-row struct or JSON value, each inherits the"
-            " classes of the whole row: select the columns by name instead, and deduplicate with row_number())"
+            ". If SQL in this step or upstream extracts these columns from a whole-row struct or JSON"
+            " value, each one inherits the classes of the entire row. Select the columns by name instead,"
+            " and deduplicate with row_number()"
         )
     return replace(form, message=message)
 

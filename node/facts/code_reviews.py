@@ -55,7 +55,7 @@ EARLIER_MAX: Final = 16
 """Statements that name exactly one asset, and that are read to find its last review."""
 
 _PROBLEMS: Final = {
-    BY_AGENT: "an agent cannot review code",
+    BY_AGENT: "agents cannot review code",
     OWN_CODE: "the reviewer is an author of this code, or shares a delegation or a key with an author",
     OWN_INTENT: "the reviewer is the requester, or shares a delegation or a key with the requester",
 }
@@ -66,13 +66,11 @@ def chain_now(core: CoalitionCore, credential: bytes | None) -> Chain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
     links, governance = chain_of(credential, core.holdings), core.holdings.governance()
     if governance is None:
-        return "the policy in force has not arrived here yet"
+        return "this node has not received the active policy yet"
     if state := next(filter(None, (state_of(core, link) for link in links)), ""):
-        return f"the credential is {state}"
+        return f"the credential was {state}"
     if core.holdings.sets_aside(credential or b""):
-        return (
-            f"the credential is from before a restore, which is not confirmed yet ({core.restored.command})"
-        )
+        return f"the credential predates a restore that has not been confirmed yet ({core.restored.command})"
     relied = {link.id: link for link in links}
     chain = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
     return chain if isinstance(chain, Chain) else cause_sentence(chain.cause.code, chain.cause.parameters)
@@ -85,9 +83,9 @@ def _state_and_chain(
     if state_of(core, record):
         return "withdrawn", "it was withdrawn"
     if core.holdings.sets_aside(record.id):
-        return "does not count", "it is from before a restore, which may have lost its withdrawal"
+        return "does not count", "it predates a restore, so a later withdrawal may have been lost"
     if core.clock.now() >= record.body.not_after:
-        return "ended", f"it ended {date_of(record.body.not_after)}"
+        return "ended", f"it expired on {date_of(record.body.not_after)}"
     chain = chain_now(core, record.authority)
     return "counts" if isinstance(chain, Chain) else "does not count", chain
 
@@ -148,7 +146,7 @@ def changes_text(changes: CodeChanges) -> str:
 
 
 def _review_phrase(row: CodeStatement) -> str:
-    by = f"that CI ({row['by']}) reported" if row["kind"] == "automation" else f"by {row['by']}"
+    by = f"reported by CI ({row['by']})" if row["kind"] == "automation" else f"by {row['by']}"
     return f"the review {by} at {date_of(row['at'])}"
 
 
@@ -198,7 +196,7 @@ class Code:
         """The reason why a statement under a chain does not count for this code; empty if it counts."""
         credential, intent = chain.own, self.intent
         if not self._covers(chain):
-            return f"the credential of {credential.subject} does not cover {assets_as_written(self.asset)}"
+            return f"the credential for {credential.subject} does not cover {assets_as_written(self.asset)}"
         if claim == AUTHORED:
             return ""
         if why := review_problem(chain, self.signed, self._requester):
@@ -278,18 +276,18 @@ class Code:
         need: TermForm | None,
     ) -> str:
         if self.source is None:
-            return "the request names no code digest, so no review counts for it"
+            return "the request has no code digest, so no review can apply to it"
         if review is not None:
             if review["why"]:
-                return f"{_review_phrase(review)} does not count: {review['why']}"
+                return f"{_review_phrase(review)} is not valid: {review['why']}"
             if need and "class" not in need.parameters and review["kind"] == "automation":
-                return f"{_review_phrase(review)} does not meet a rule that asks for a person's review"
-            return f"{_review_phrase(review)} lasts until {date_of(review['not_after'])}"
+                return f"{_review_phrase(review)} does not satisfy a rule that requires review by a person"
+            return f"{_review_phrase(review)} is valid until {date_of(review['not_after'])}"
         if earlier is None:
-            return f"this node knows no {'such ' if need and need.parameters else ''}review"
+            return f"this node has no {'matching ' if need and need.parameters else ''}review on record"
         if changes is None:
-            return f"{_review_phrase(earlier)} is of other code, and this node cannot compare the files"
-        return f"since {_review_phrase(earlier)}: {changes_text(changes)}"
+            return f"{_review_phrase(earlier)} covers different code, and this node cannot compare the files"
+        return f"changes since {_review_phrase(earlier)}: {changes_text(changes)}"
 
 
 def code_of_intent(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
@@ -370,7 +368,7 @@ def _detailed_need(
     sources = {group.asset: group.source for group in lacking or intent.body.classes}
     codes = [Code(core, asset, source, intent) for asset, source in sources.items()][:ASSETS_TOLD_MAX]
     if all(code.source is None for code in codes):
-        unknown = "a dry run does not know the code: `comity code show ASSET`"
+        unknown = "a dry run has no access to the code; to see its reviews, run `comity code show ASSET`"
         why = unknown if judgements else codes[0].shown()["said"]
         return replace(need, message=f"{need.message} ({why})")
     shown = [code.shown(need) for code in codes]
@@ -393,7 +391,11 @@ def _detailed_need(
         if paths := {path for row in shown if row["changes"] for path in row["changes"][kind]}:
             parameters[kind] = ",".join(sorted(paths))
     detailed = replace(need, parameters=parameters)
-    who = f"{first_of(people)} can review" if people else "nobody has a credential to review it yet"
+    who = (
+        f"{first_of(people)} can review it with"
+        if people
+        else "no one has a credential to review it yet. Once issued, its holder can run"
+    )
     return replace(
-        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who}: `{deed_for(detailed, '')}`"
+        detailed, message=f"{need.message} ({'. '.join(sentences)}); {who} `{deed_for(detailed, '')}`"
     )

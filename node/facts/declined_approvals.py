@@ -94,7 +94,7 @@ def _cause(row: DeclinedApproval) -> TermForm:
     return TermForm(
         "approval_declined",
         {"subject": subject, "class": classes, "member": member, "reason": reason},
-        message=f"declined by {subject}, {classes} of {member}: {why}",
+        message=f"declined by {subject} ({classes} at {member}): {why}",
     )
 
 

@@ -58,7 +58,7 @@ def has_exact_entry(core: CoalitionCore, asset: str) -> bool:
 def sign_for(core: CoalitionCore, asset: str, stated: str = "") -> str:
     """Why an asset seems to leave: by a share, as its step has stated, or by its name."""
     if sharing_coalitions(core, asset):
-        return "the node shares it with partners"
+        return "it is shared with partners"
     return stated or sign_of_leaving(AssetName.of_id(asset).written_path)
 
 

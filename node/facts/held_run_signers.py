@@ -83,10 +83,10 @@ def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[C
     """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
     governance = core.holdings.governance()
     if governance is None:
-        return "the policies of the coalition have not arrived here yet"
+        return "this node has not received the coalition's policies yet"
     links = chain_of(credential.id, core.holdings)
     if any(state_of(core, link) for link in links):
-        return "the credential, or one above it, was revoked"
+        return "the credential, or one that it was delegated from, was revoked"
     relied = {link.id: link for link in links}
     chain = read_chain(credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now())
     if not isinstance(chain, Chain):

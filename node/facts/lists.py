@@ -71,9 +71,12 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
     """
     if stale := unrecorded(core, lists, realm):
         name, is_on = named_here(core, stale[0]), core.observed().covers(stale[0])
-        message = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
-        first = f"run `comity audit-mode end {word(name)}`, and " if is_on else ""
-        raise Refused("input_without_lineage", message, 409, f"{first}materialize {name} again")
+        message = (
+            f"The list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without being"
+            " recorded."
+        )
+        first = f"run `comity audit-mode end {word(name)}`, then " if is_on else ""
+        raise Refused("input_without_lineage", message, 409, f"To fix this, {first}materialize {name} again.")
     restore = core.restored.unconfirmed()
     if restore is None:
         return
@@ -85,5 +88,5 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
     ]
     if old:
         names = first_of(old)
-        doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since"
-        raise restore_refusal(core, doubt, f"materialize {names} again")
+        doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since then"
+        raise restore_refusal(core, doubt, f"Materialize {names} again")

@@ -49,10 +49,12 @@ def is_spoken_against(
     """
     ask = holdings.get(permit.body.ask, Ask)
     if ask is None:
-        raise Refused("not_permitted", "the permit's ask is gone")
+        raise Refused("not_permitted", "The vote request for this permit is missing.")
     governance = holdings.governance()
     if governance is None:
-        raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
+        raise Refused(
+            "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
+        )
     relied, _ = relied_on(ask.body, intent, holdings.get)
     asked_with = (relied[i].record for i in ask.body.relied if i in relied)
     if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
@@ -89,21 +91,26 @@ def unused_permit(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Verifi
 def require_within(made: Actuation, permitted: PermittedItem) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
     if beyond := permitted.columns_beyond(made.content.columns):
-        raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
+        raise Refused("column_not_permitted", f"The permit does not allow the column {beyond[0]}.")
     # A step of an earlier release knows no wildcards, and other members compare exact names only.
     withheld = permitted.keys_withheld()
     for name in made.content.columns:
         if withheld and not withheld.isdisjoint(keys_of_name(name)) and permitted.classes_withholding(name):
-            hint = "upgrade Comity in the environment of the step"
+            hint = "Upgrade Comity in the environment where the step runs."
             raise Refused(
-                "column_not_permitted", f"{name} is withheld by a wildcard of the policy", hint=hint
+                "column_not_permitted",
+                f"The column {name} is withheld by a wildcard in the policy.",
+                hint=hint,
             )
     if lacks_signature(made, permitted.claim):
         message = (
-            f"the context that was attested for tier {permitted.claim.state.tier} has not signed {made.asset}"
+            f"{made.asset} was not signed by the process that was attested for tier"
+            f" {permitted.claim.state.tier}."
         )
         raise Refused(
-            "output_unsigned", message, hint="run the step again: the process that attests has to write"
+            "output_unsigned",
+            message,
+            hint=("Run the step again. The attested process must write the output itself."),
         )
 
 
@@ -125,14 +132,24 @@ def require_free_slot(
                 generation = newest.body.generation if newest is not None else 0
                 raise Refused(
                     "slot_taken",
-                    f"generation {generation} of {asset} is the newest that stands meanwhile",
-                    hint="run the step again: it asks for the next generation",
+                    f"The latest version of {asset} changed to generation {generation} after this step was"
+                    " submitted.",
+                    hint="Run the step again to request the next generation.",
                 )
             slot = (core.identity.member, asset, partition, item.generation)
             if core.holdings.promoted_in(slot):
                 # It is not a head, for example because the asset was in another member's namespace for a while.
-                what = f"generation {item.generation} of {asset} was made already, and does not count as its newest"
-                raise Refused("slot_taken", what, hint="the writers of the asset agree on whose it is")
+                what = (
+                    f"Generation {item.generation} of {asset} already exists but is not recognized as the"
+                    " latest version."
+                )
+                raise Refused(
+                    "slot_taken",
+                    what,
+                    hint=(
+                        "The members that have written this asset must agree on which of them it belongs to."
+                    ),
+                )
 
 
 def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:

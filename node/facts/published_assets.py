@@ -29,7 +29,7 @@ def all_partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
     """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
     present = core.coalitions.present()
     rows = [
-        replace(row, problem=f"this organization is no longer a member of {coalition.name}")
+        replace(row, problem=f"your organization is no longer a member of {coalition.name}")
         for coalition in core.coalitions
         if coalition not in present
         for row in partner_assets(coalition)
@@ -58,11 +58,11 @@ def partner_assets(core: CoalitionCore) -> list[PartnerAsset]:
         codes.update(finding.cause.code for _, finding in certificate_problems([(core, version)]))
         problem = ""
         if core.holdings.epoch.writer_of(version.body.asset) is None:
-            problem = f"its writer is no longer a member of {core.name}"
+            problem = f"the organization that writes it is no longer a member of {core.name}"
         elif newest is None:
-            problem = "its newest version was invalidated"
+            problem = "its latest version was invalidated"
         elif codes - {OUT_OF_DATE}:
-            problem = f"its newest version was rejected ({', '.join(sorted(codes))})"
+            problem = f"its latest version was rejected ({', '.join(sorted(codes))})"
         row = _partner_asset(version, version.header.governance)
         rows.append(
             replace(

@@ -47,16 +47,16 @@ def why_not_taken(core: CoalitionCore, question: QuestionRecord) -> str:
     """Why this organization does not answer a question; empty if it does. Every member could derive the reason."""
     body, now = question.body, core.clock.now()
     if core.identity.member not in body.sites:
-        return "the question is for other sites"
+        return "the query is addressed to other sites"
     offer = offers_of(core.holdings, body.table).get(core.identity.member)
     if offer is None:
-        return f"it does not offer {body.table}"
+        return f"the site does not offer {body.table}"
     if reason := why_not_asked(core, question):
         return reason
     if reason := why_ended(core.holdings, offer, now):
-        return f"{reason}, so the site has to offer the table again"
+        return f"{reason}, so the site must offer the table again"
     if offer.body.askers and question.member not in offer.body.askers:
-        return f"its offer is not for {question.member}"
+        return f"the site's offer does not allow queries from {question.member}"
     return ""
 
 
@@ -66,12 +66,12 @@ def why_not_asked(core: CoalitionCore, question: QuestionRecord) -> str:
     if reason := why_ended(core.holdings, question, now):
         return reason
     if question.header.at > now + ASK_AHEAD_S:
-        return "the question is dated in the future: compare the clocks"
+        return "the query's timestamp is in the future; check the clocks on both nodes"
     if body.not_after > question.header.at + QUESTION_S_MAX:
-        return "the question would stay open too long"
+        return "the query's expiration time is too far in the future"
     askers = tables_in_force(core.holdings)[body.table].askers
     if askers and question.member not in askers:
-        return f"the terms of {body.table} let only {', '.join(askers)} ask"
+        return f"the table definition of {body.table} allows queries only from {', '.join(askers)}"
     return _credential_problem(core, question)
 
 
@@ -83,11 +83,11 @@ def _credential_problem(core: CoalitionCore, question: QuestionRecord) -> str:
     if not isinstance(chain, Chain):
         return cause_form(chain.cause).in_words()
     if chain.links[0].member != question.member:
-        return "the question has the credential of another member"
+        return "the query uses another member's credential"
     if chain.own.subject_kind != "automation":
-        return "a node asks under a credential for automation, and this is that of a person or an agent"
+        return "a query must use an automation credential, not the credential of a person or agent"
     if any(state_of(core, link) for link in chain.links):
-        return "the asker's credential is revoked or suspended"
+        return "the requester's credential is revoked or suspended"
     pooled = asset_of(question.member, POOLED, body.table, core.coalition, question.id)
     beyond = bound_problem(chain, "materialize", pooled, PRODUCTION, body.purpose)
     return cause_form(beyond.cause).in_words() if beyond is not None else ""

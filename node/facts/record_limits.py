@@ -12,20 +12,27 @@ from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
 from comity.protocol.writing.encoding import encode
 
 _EXCESS_SENTENCES: Final = {
-    "classes": "it makes {count} assets at once, and the coalition's rules allow {most}",
-    "classes_of_all": "it has classes right below [column_classes], and the coalition's rules do not know them yet",
-    "closed": "it has `closed`, and the coalition's rules do not know closed exports yet",
-    "keep": "it has `keep` or `closed`, and the coalition's rules do not know closed exports yet",
-    "column_chars": "the name of a column has {count:,} characters, and the coalition's rules allow {most:,}",
-    "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
-    "columns": "a table has {count} columns, and the coalition's rules allow {most}",
-    "crossings": "an asset is made from {count} assets of other coalitions, and the coalition's rules allow {most}",
-    "cutoffs": "a measure has `edges`, and the coalition's rules do not know conditions on measures yet",
-    "each_version": "a release has each_version, and the coalition's rules do not know it yet",
-    "recognises": "it recognises a coalition, and the coalition's rules do not know vouchers yet",
-    "sealed": "it seals data, and the coalition's rules do not know sealing yet",
-    "tables": "it has tables for pooled queries, and the coalition's rules do not know them yet",
-    "inputs": "an asset is made from {count} versions, each partition counted, and the coalition's rules allow {most}",
+    "classes": "it materializes {count} assets at once, but the coalition's limit is {most}",
+    "classes_of_all": (
+        "it defines classes directly under [column_classes], which the coalition does not support yet"
+    ),
+    "closed": "it uses `closed`, but the coalition does not support closed exports yet",
+    "keep": "it uses `keep` or `closed`, but the coalition does not support closed exports yet",
+    "column_chars": "a column name has {count:,} characters, but the coalition's limit is {most:,}",
+    "column_classes": "an entry has {count} names in column_classes, but the coalition's limit is {most}",
+    "columns": "a table has {count} columns, but the coalition's limit is {most}",
+    "crossings": (
+        "an asset is derived from {count} assets in other coalitions, but the coalition's limit is {most}"
+    ),
+    "cutoffs": "a measure uses `edges`, but the coalition does not support conditions on measures yet",
+    "each_version": "a release uses each_version, which the coalition does not support yet",
+    "recognises": "it recognizes another coalition, but this coalition does not support vouchers yet",
+    "sealed": "it seals data, but the coalition does not support sealing yet",
+    "tables": "it defines tables for pooled queries, which the coalition does not support yet",
+    "inputs": (
+        "an asset is derived from {count} input versions (counting each partition), but the coalition's"
+        " limit is {most}"
+    ),
 }
 _ROOM: Final = 16_384
 """Bytes that a record needs beside its lists: for ids, names and a signature."""
@@ -40,16 +47,19 @@ def require_bounds(intent: Intent, edition: Edition) -> None:
     too_much = excess(intent, edition)
     if too_much is not None:
         raise Refused(
-            "intent_unwritable", f"the step is too large: {in_words(too_much)}", 422, _hint(intent, edition)
+            "intent_unwritable", f"The step is too large: {in_words(too_much)}.", 422, _hint(intent, edition)
         )
     longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
     read = 34 * len(intent.inputs())
     for size, most, what in (
-        (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns and inputs"),
+        (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns, and inputs"),
         (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
     ):
         if size > most - _ROOM:
-            text = f"the step is too large: {what} take {size:,} bytes in a record, and {most - _ROOM:,} fit"
+            text = (
+                f"The step is too large: {what} need {size:,} bytes in a record, but the limit is"
+                f" {most - _ROOM:,}."
+            )
             raise Refused("intent_unwritable", text, 422, _hint(intent, edition))
 
 
@@ -61,11 +71,19 @@ def in_words(excess: Excess) -> str:
 def _hint(intent: Intent, edition: Edition) -> str:
     if edition < max(BOUNDS) and excess(intent, max(BOUNDS)) is None:
         return (
-            "the members can allow it: when all nodes run this version of Comity, `comity coalition upgrade` drafts"
-            " an epoch with wider limits; or make it in smaller parts"
+            "Split the step into smaller steps, or raise the limits by running `comity coalition upgrade`"
+            " once all nodes run this version of Comity."
         )
-    return "make it in smaller parts: fewer assets or partitions in one step"
+    return "Split the step into smaller steps with fewer assets or partitions."
+
+
+def suggest_upgrade(coalition: str) -> str:
+    """Return `upgrade_hint` as a complete sentence."""
+    return f"Upgrade {upgrade_hint(coalition)}"
 
 
 def upgrade_hint(coalition: str) -> str:
-    return f"when all of its nodes run this version of Comity: comity coalition upgrade --coalition {word(coalition)}"
+    return (
+        "once all of the coalition's nodes run this version of Comity: comity coalition upgrade --coalition"
+        f" {word(coalition)}"
+    )

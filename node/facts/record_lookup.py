@@ -43,8 +43,8 @@ def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
     matches = ids_from(core, name)
     if len(matches) > 1:
         kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
-        what = f"several ids begin with {name}. They are of these kinds: {kinds}"
-        raise Refused("not_found", what, 404, "give more digits")
+        what = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
+        raise Refused("not_found", what, 404, "Provide more digits of the ID.")
     return matches[0] if matches else None
 
 
@@ -57,7 +57,7 @@ def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
     digits = 2 * DIGEST_BYTES
     if not _is_id_prefix(beginning):
         raise Refused(
-            "form_invalid", f"an id has {digits} hex digits. Give at least the first {ID_DIGITS_MIN}", 422
+            "form_invalid", f"An ID has {digits} hex digits. Provide at least the first {ID_DIGITS_MIN}.", 422
         )
     first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
     return [{"id": i.hex(), "kind": kind} for i, kind in core.store.ids(first, last, IDS_LISTED_MAX)]
@@ -92,24 +92,22 @@ def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> b
     if len(chosen) == 1:
         return chosen[0].actuation
     if chosen:
-        what = f"{asset} has {len(slots)} partitions here: {partitions_listed(slots)}"
-        raise Refused("partition_missing", what, 409, "name one with --partition KEY")
+        what = f"{asset} has {len(slots)} partitions on this node: {partitions_listed(slots)}"
+        raise Refused("partition_missing", what, 409, "Choose one with --partition KEY.")
     if slots:
-        what = f"nothing of the partition {partition!r} of {asset} is known here"
-        hint = f"this node knows {partitions_listed(slots)}"
+        what = f"This node has no record of partition {partition!r} of {asset}."
+        hint = f"Known partitions: {partitions_listed(slots)}"
         if not any(slot.partition for slot in slots):
-            hint = "the asset has no partitions: leave the partition out"
+            hint = "The asset is not partitioned, so omit the partition."
         raise Refused("not_found", what, 404, hint)
     raise Refused(
-        "not_found", f"this node has no record of how {asset} was made", 404, _hint(core, name, asset)
+        "not_found", f"This node has no materialization record for {asset}.", 404, _hint(core, name, asset)
     )
 
 
 def partitions_listed(heads: Sequence[Head]) -> str:
     """The partitions of some versions, for a message."""
-    return first_of(
-        [repr(head.partition) if head.partition else "data without a partition" for head in heads]
-    )
+    return first_of([repr(head.partition) if head.partition else "unpartitioned data" for head in heads])
 
 
 def _is_id_prefix(text: str) -> bool:
@@ -121,13 +119,16 @@ def _hint(core: CoalitionCore, name: str, asset: str) -> str:
     heads = core.store.heads_below(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
     paths = {AssetName.of_id(head.asset).path for head in heads}
     if near := difflib.get_close_matches(wanted.path, sorted(paths), n=1, cutoff=NEAR_FROM):
-        return f"did you mean {wanted.member}/{near[0]}?"
+        return f"Did you mean {wanted.member}/{near[0]}?"
     if core.holdings.epoch.writer_of(name) is None:
-        tried = "this node holds no record whose id begins so. " if _is_id_prefix(name) else ""
+        tried = "No record ID on this node starts with these digits. " if _is_id_prefix(name) else ""
         return (
-            f"{tried}The asset was never made under a decision, or it is a partner's. Name a partner's asset with its"
-            " member, such as clinic-north.example/released"
+            f"{tried}The asset was never materialized by a governed step, or it belongs to a partner. For a"
+            " partner's asset, include the member's domain, as in clinic-north.example/released."
         )
     if core.holdings.epoch.writer_of(asset) == core.identity.member:
-        return "the asset was never made under a decision"
-    return "the nodes of its maker and of its readers hold it. Ask there, or let a step read it here"
+        return "The asset was never materialized by a governed step."
+    return (
+        "Only the nodes that wrote or read the asset have its records. Look it up on one of those nodes, or"
+        " run a step that reads it on this node."
+    )

@@ -135,11 +135,11 @@ def why_replaced(core: CoalitionCore, version: VersionRecord, to: str) -> str:
     """How newer versions have ended a result; empty if they have not."""
     last = last_copied(core, version, to)
     if last is not None and last.body.generation > version.body.generation:
-        return "a newer version was copied"
+        return "a newer version was already copied"
     newest = {other.id for other in islice(_slot_versions(core, version), WAITING_MAX)}
     if version.id in newest or is_copied(core, version, to):
         return ""
-    return f"it is not among the {WAITING_MAX} newest versions"
+    return f"it is not among the {WAITING_MAX} most recent versions"
 
 
 def approvals_of(core: CoalitionCore, version: VersionRecord, to: str) -> list[VerifiedRecord[Observation]]:
@@ -165,7 +165,7 @@ def why_outdated(core: CoalitionCore, version: VersionRecord, to: str) -> str:
         ):
             return reason
         if any(lacks.withheld for lacks in lacking_for(holder, twin, to).values()):
-            return "no release gives it to everybody who would get it"
+            return "no release in the policy covers all of its recipients"
     # These lists have crossed from another coalition, so no record here names their version. The time decides.
     for name in sorted(
         {name for _, twin in records for name in _lists_applied(twin) | of_extract} - lists_seen
@@ -173,9 +173,9 @@ def why_outdated(core: CoalitionCore, version: VersionRecord, to: str) -> str:
         permit = core.holdings.get(version.body.permit, Permit)
         newest = _newest_version(core, asset_id(core, name), version.header.realm)
         if any(permit is None or listed.header.at >= permit.body.t for _, listed in newest):
-            return f"the list {name} has changed since it was permitted"
+            return f"the list {name} has changed since the permit was issued"
         if any(was_in_audit_mode(*record) for record in newest):
-            return f"the list {name} may have changed in audit mode since it was permitted"
+            return f"the list {name} may have changed in audit mode since the permit was issued"
     return ""
 
 
@@ -203,21 +203,24 @@ def _why_permit_outdated(core: CoalitionCore, version: VersionRecord) -> str:
     permit = holdings.get(version.body.permit, Permit)
     ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
     if permit is None or ask is None or state is None:
-        return "this node does not hold its permit"
+        return "this node does not have its permit"
     if is_wrong(holdings, version.id, core.clock.now()):
-        return "it was found wrong, or data that it was made from"
+        return "it, or data that it was derived from, was invalidated"
     if any(not restore.predates(version.record) for restore in core.restored.read()[-1:]):
-        return "this node was restored from a backup since, and may have forgotten a decline or a newer copy"
+        return (
+            "this node was later restored from a backup and may have lost the record of a decline or a"
+            " newer copy"
+        )
     then, now = holdings.epochs[permit.body.epoch].body, holdings.epoch.body
     if (set(then.policies), then.taxonomy) != (set(now.policies), now.taxonomy):
-        return f"the rules of {core.name} have changed since it was permitted"
+        return f"the rules of {core.name} have changed since the permit was issued"
     read = (source.header.governance for source in holdings.get_all(version.body.inputs, Actuation))
     asked = {owner for above in read if above is not None for owner in above.owners}
     for rules in holdings.every(OwnerPolicy):
         is_new = rules.member in asked or rules.header.at > permit.body.t
         is_in_force = rules.member in state.owners and not holdings.state.successors(rules)
         if is_new and is_in_force and rules.id not in ask.body.relied:
-            return f"the rules of the owner {rules.member} have changed since it was permitted"
+            return f"{rules.member} has changed its owner policy since the permit was issued"
     return ""
 
 
@@ -242,9 +245,12 @@ def _why_list_outdates(
                     _list_contents_differ(read, new)
                     for _, new in _newest_version(core, read.body.asset, version.header.realm)
                 ):
-                    return f"the list {name} has changed since {table} was permitted"
+                    return f"the list {name} has changed since the permit for {table} was issued"
                 if was_in_audit_mode(core, read):
-                    return f"the list {name} may have changed in audit mode since {table} was permitted"
+                    return (
+                        f"the list {name} may have changed in audit mode since the permit for {table} was"
+                        " issued"
+                    )
         todo += [(read, names & _lists_applied(read)) for read in inputs if read.id not in seen]
         seen.update(read.id for read in inputs)
     return ""

@@ -108,4 +108,6 @@ def require_attested(classes: Iterable[PermittedClass], recipient: Recipient) ->
         if not verify_signature(
             PublicKey(ED25519, key), recipient_statement(recipient.key), recipient.signature
         ):
-            raise Refused("key_refused", "only the process that was attested for this permit gets keys")
+            raise Refused(
+                "key_refused", "Keys are provided only to the process that was attested for this permit."
+            )

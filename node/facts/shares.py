@@ -15,7 +15,9 @@ from comity.protocol.bodies.execution import Actuation
 
 PARQUET: Final = "application/vnd.apache.parquet"
 _FILE_TYPES: Final = (PARQUET, "text/csv")
-RETURN_A_TABLE: Final = "add an asset that reads it and returns the table, and share that asset"
+RETURN_A_TABLE: Final = (
+    "add a downstream asset that reads the data and returns it as a table, and share that asset instead"
+)
 
 
 def sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
@@ -47,8 +49,9 @@ def file_type_of(version: Actuation) -> str:
 def file_missing(version: Actuation) -> TermForm:
     """Why the node has no file of a version that it has just recorded."""
     text = (
-        f"the node got no file of {version.asset}. Only a table that a step returns can travel, and only if its store"
-        f" keeps no older rows. For dbt, an engine, Spark or an append, {RETURN_A_TABLE}. An attested step needs"
-        " Comity's store of files, and each step needs this release of Comity"
+        f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"
+        " it and its store does not retain rows from earlier runs. For dbt models, database or Spark"
+        f" tables, and appends, {RETURN_A_TABLE}. Attested steps must use Comity's file store, and every"
+        " step must run this version of Comity"
     )
     return TermForm("shared_file_missing", {"asset": version.asset}, message=text)

@@ -51,6 +51,9 @@ PERMITTED: Final = frozenset({"execute", "restrict"})
 """The outcomes with which a step goes on under a permit."""
 UNSETTLED: Final = frozenset({"defer", "held"})
 """The outcomes of a step that still waits for its decision."""
+_EXPIRED: Final = TermForm(
+    "intent_expired", message="the intent expired because it was retried too many times or waited too long"
+)
 WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
 UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
@@ -62,7 +65,7 @@ def tracked_intent(core: CoalitionCore, intent: bytes) -> TrackedIntent:
     """Raises: Refused: `not_found`: this node has no such intent."""
     tracked = core.requester.tracked(intent)
     if tracked is None:
-        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+        raise Refused("not_found", f"This node has no intent with the ID {intent.hex()[:16]}.", 404)
     return tracked
 
 
@@ -114,8 +117,7 @@ def answer(
     if tracked.standing == "refused":
         return StepAnswer(outcome="refuse", causes=causes, left_out=_left_out(core, tracked, ()), **common)
     if tracked.standing == "expired":
-        cause = TermForm("intent_expired", message="it was asked for too often or for too long")
-        return StepAnswer(outcome="refuse", causes=[cause, *causes], **common)
+        return StepAnswer(outcome="refuse", causes=[_EXPIRED, *causes], **common)
     if tracked.standing == "withdrawn":
         return StepAnswer(outcome="refuse", causes=[WITHDRAWN], **common)
     if core.identity.member not in core.holdings.epoch.members:
@@ -261,16 +263,22 @@ def way_sentence(tried: Sequence[WayTried]) -> str:
     if chosen is None:
         return ""
     if len(tried) == 1:
-        return "it is the only way that serves the purpose and that the step can work in"
+        return "it is the only execution mode that the purpose allows and the step supports"
     if chosen.outcome in PERMITTED:
-        reason = "it is the least harmful way that would be permitted"
+        reason = "it is the lowest-impact execution mode that would be permitted"
         if chosen.outcome == "restrict":
-            reason += ", and it is narrowed to what the permit lists"
+            reason += ", and the output is restricted to what the permit allows"
         waits = next((way.way for way in tried if way.outcome == "confirm"), None)
-        return reason + (f"; {waits} would need a person's word" if waits is not None else "")
+        return reason + (f"; {waits} would require a person's approval" if waits is not None else "")
     if chosen.outcome == "confirm":
-        return "without a person's word no way would be permitted; it is the least harmful that lacks nothing else"
-    return "no way would be permitted, and what is said of the most harmful one says the most"
+        return (
+            "no execution mode would be permitted without a person's approval, and this is the"
+            " lowest-impact mode that needs nothing else"
+        )
+    return (
+        "no execution mode would be permitted, so the highest-impact mode is used because its causes are"
+        " the most informative"
+    )
 
 
 def is_of_copy(form: RefusalForm) -> bool:

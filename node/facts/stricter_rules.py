@@ -52,8 +52,9 @@ def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] |
     slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
     names = first_of([*map(column_as_written, columns)])
     return (
-        f"{slot} was made under an earlier policy, and the policy in force withholds some of its columns. Nobody reads"
-        f" it in this coalition until {record.member} makes it again. The columns are: {names}"
+        f"{slot} was materialized under an earlier policy, and the current policy withholds some of its"
+        f" columns. It cannot be read in this coalition until {record.member} materializes it again."
+        f" Affected columns: {names}"
     )
 
 
@@ -62,15 +63,18 @@ def why_stricter(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str
     holdings = core.holdings
     permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
     if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
-        return "this node does not hold its permit, so it cannot compare the rules"
+        return "this node does not have its permit and therefore cannot check it against the current rules"
     stricter = stricter_since(holdings, governance_in(core), version, intent, permit)
-    rules = f"it was made under earlier rules, and those of {core.name} now"
+    rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
     if stricter.columns:
         return (
             f"{rules} withhold some of its columns: {first_of([*map(column_as_written, stricter.columns)])}"
         )
     if stricter.obligations:
-        return f"{rules} ask to {first_of([obligation_form(one).in_words() for one in stricter.obligations])}"
+        return (
+            f"{rules} require the step to"
+            f" {first_of([obligation_form(one).in_words() for one in stricter.obligations])}"
+        )
     return f"{rules} refuse it" if stricter.refuses else ""
 
 
@@ -90,7 +94,7 @@ def require_up_to_date(
     if not message:
         return
     writer = core.holdings.epoch.writer_of(asset)
-    hint = "materialize it again"
+    hint = "Materialize it again."
     if writer != core.identity.member:
-        hint = f"ask {writer} to {hint}, and then run this step again"
+        hint = f"Ask {writer} to materialize it again, then rerun this step."
     raise Refused("input_without_lineage", message, 409, hint)

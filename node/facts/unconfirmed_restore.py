@@ -12,7 +12,7 @@ from collections.abc import Collection
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.supporting_records import chain_of
 from comity.node.client.forms import TermForm
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.writing.body_decoding import decode_body
@@ -23,14 +23,17 @@ from comity.protocol.writing.toml_values import date_of
 def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Refused:
     """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
     backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
-    message = f"this node was restored from a backup{f' of {date_of(backup)}' if backup else ''}, and {doubt}"
-    first = f"{renewal}, or" if renewal else "repeat the lost changes, and"
+    message = (
+        f"This node was restored from a backup{f' taken on {date_of(backup)}' if backup else ''}, and"
+        f" {doubt}."
+    )
+    first = f"{renewal}, or" if renewal else "Reapply any lost changes, then"
     hint = f"{first} have the operator confirm the restore: {core.restored.command}"
     return Refused("restore_unconfirmed", message, 409, hint)
 
 
 def term_of(refusal: Refused) -> TermForm:
-    return TermForm(refusal.code, message=f"{refusal.message}; {refusal.hint}")
+    return TermForm(refusal.code, message=format_clause(refusal.message, refusal.hint))
 
 
 def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
@@ -44,13 +47,19 @@ def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
     for link in chain_of(credential, core.holdings):
         if state := core.restored.state_of(link):
             text = (
-                f"the credential of {link.body.subject} counts as {state} in {core.name}: this node was restored from"
-                f" a backup, and another credential of the same holder was {state} since"
+                f"The credential for {link.body.subject} is treated as {state} in {core.name}, because this"
+                f" node was restored from a backup and another credential with the same holder was {state}"
+                " after that backup."
             )
-            raise Refused("credential_missing", text, 422, "issue a new one: comity credential issue --help")
+            raise Refused(
+                "credential_missing",
+                text,
+                422,
+                "Issue a new credential. For the options, run: comity credential issue --help",
+            )
     if (old := core.restored.waiting_link(credential)) is not None:
-        doubt = f"the credential of {old.body.subject} may have been revoked or suspended since"
-        raise restore_refusal(core, doubt, "issue the credential again")
+        doubt = f"the credential for {old.body.subject} may have been revoked or suspended since then"
+        raise restore_refusal(core, doubt, "Reissue the credential")
 
 
 def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
@@ -75,5 +84,5 @@ def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[Term
     approvers = (link.id for link in held if "approve" in link.body.actions and now < link.body.not_after)
     if not any(map(core.restored.waiting_link, approvers)):
         return []
-    doubt = "approvals under credentials from before do not count yet"
-    return [term_of(restore_refusal(core, doubt, "issue the approver's credential again"))]
+    doubt = "approvals signed with credentials from before the restore are not accepted yet"
+    return [term_of(restore_refusal(core, doubt, "Reissue the approver's credential"))]

@@ -51,7 +51,7 @@ def marks_of(core: CoalitionCore, intent: VerifiedRecord[Intent], *signed: AnyRe
         stays_valid = not adverse.against.get(version.id) and version.id not in adverse.struck
     if stays_valid:
         for row in rows:
-            row["message"] += "; the version stays valid"
+            row["message"] += "; the version remains valid"
     return rows[:MARKS_MAX]
 
 
@@ -74,7 +74,7 @@ def _mark_sentence(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
     if record.header.kind == "observation":
         which = f"its input {of}" if of else "an input"
         state = "is out of date" if says_out_of_date(record.body) else "was invalidated or tainted"
-        return f"{which} {state} (reported {at} in {by})"
+        return f"{which} {state} (reported on {at} in record {by})"
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
-    stolen = f", its key counts as stolen since {date_of(since)}" if since else ""
-    return f"{what} was withdrawn {at} by the {record.header.kind} {by}{stolen}"
+    stolen = f", and its key is considered compromised since {date_of(since)}" if since else ""
+    return f"{what} was withdrawn on {at} by {record.header.kind} {by}{stolen}"

@@ -104,7 +104,9 @@ def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) ->
     """The adverse records that count against a version now. Raises: Refused: `governance_missing`."""
     adverse = adverse_effects(core.holdings, version, core.clock.now())
     if adverse is None:
-        raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
+        raise Refused(
+            "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
+        )
     findings = [finding for findings in adverse.against.values() for finding in findings]
     if version.id in adverse.struck:
         reason = adverse.struck[version.id]
@@ -115,7 +117,7 @@ def findings_against(core: CoalitionCore, version: VerifiedRecord[Actuation]) ->
 def held_version(core: CoalitionCore, target: bytes) -> VerifiedRecord[Actuation]:
     version = core.holdings.get(target, Actuation)
     if version is None:
-        raise Refused("not_found", f"this node holds no version with the id {target.hex()[:16]}", 404)
+        raise Refused("not_found", f"This node has no version with the ID {target.hex()[:16]}.", 404)
     return version
 
 

@@ -74,7 +74,7 @@ class Records:
 
 
 def _not_held(record: bytes) -> DecodeError:
-    return DecodeError(f"record {record.hex()[:16]} is not held here")
+    return DecodeError(f"record {record.hex()[:16]} is not available on this node")
 
 
 def cause_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
@@ -100,7 +100,7 @@ def governance(
     claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
     votes = outcomes_on(index, map(records.find, decided.votes))
     if len(votes) < len(decided.votes):
-        raise DecodeError(f"a vote of the decision {decision.hex()[:16]} is not held here")
+        raise DecodeError(f"a vote for decision {decision.hex()[:16]} is not available on this node")
     beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
     withheld, how = enforced(made, beyond) if made is not None else (beyond, Enforced())
     more = {
@@ -168,7 +168,8 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
     """
     if (kind := records.header(bundle.targets[0]).kind) != "actuation":
         raise ConfigError(
-            f"this format describes versions, and this record is {with_article(kind)}: name an asset"
+            f"This format can describe only asset versions, but the record is {with_article(kind)}. Specify"
+            " an asset instead."
         )
     versions: list[Version] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
@@ -176,7 +177,7 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
         actuation = records.body(version_id, Actuation)
         permitted = read_version(actuation, records.find)
         if permitted is None:
-            raise DecodeError(f"no permit that is held here allows the version {version_id.hex()[:16]}")
+            raise DecodeError(f"this node has no permit that allows version {version_id.hex()[:16]}")
         versions.append(Version(version_id, records.header(version_id), actuation, permitted))
         waiting.extend(i for i in actuation.inputs if i not in seen)
         seen.update(actuation.inputs)

@@ -55,17 +55,19 @@ def statements(bundle: Bundle, member: str, signer: Signer) -> tuple[list[Json],
 def _why_left_out(version: Version, member: str) -> str:
     content = version.made.content
     if version.header.member != member:
-        return f"{version.header.member} made it, and only that member can sign its provenance"
+        return f"it was materialized by {version.header.member}, and only that member can sign its provenance"
     if version.header.outcome != "promoted":
-        return f"it is not promoted, but {version.header.outcome}"
+        return f"it is not a committed version (status: {version.header.outcome})"
     if version.is_adopted:
-        return "it was adopted, so its origin is not known"
+        return "it was adopted, so its origin is unknown"
     if content.bound_by == "nothing":
-        return "its record has no digest of its content"
+        return "its record has no content hash"
     if content.media_type in PADDED:
-        return "it holds the figures of a question, which `comity pool --proof` proves"
+        return (
+            "it contains aggregates from a pooled query; use `comity pool --proof` to export a proof for them"
+        )
     if not file_digest(content):
-        return "its digest is of a table, a value or a folder, and is not the SHA-256 of a file"
+        return "its digest covers a table, value, or directory and is not the SHA-256 hash of a file"
     return ""
 
 

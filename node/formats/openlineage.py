@@ -130,7 +130,7 @@ class RunEvents:
         intent, permit = self._records.body(begun.intent, Intent), self._records.body(begun.permit, Permit)
         permitted = next(permitted_items(intent, permit, begun.asset, partition), None)
         if permitted is None:
-            raise DecodeError(f"its permit does not allow the start {start.hex()[:16]}")
+            raise DecodeError(f"start record {start.hex()[:16]} is not covered by its permit")
         about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
         return _Run(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
 

@@ -94,7 +94,9 @@ def _statements(records: Records, version: Version) -> Iterator[Json]:
     sources = [f"record:{version_id.hex()}" for version_id in body.inputs]
     for crossing in version.permitted.group.crossings:
         sources.append(f"crossing:{crossing.origin.hex()}")
-        yield _element("Entity", sources[-1], "data of another coalition", owners=list(crossing.state.owners))
+        yield _element(
+            "Entity", sources[-1], "data from another coalition", owners=list(crossing.state.owners)
+        )
     for source in sources:
         yield {"@type": "Usage", "activity": work, "entity": source}
         yield {"@type": "Derivation", "generatedEntity": entity, "usedEntity": source, "activity": work}

@@ -24,7 +24,7 @@ def memory_folder(*, make: bool = True) -> Path:
         ConfigError: it cannot be made, or others could enter it.
     """
     folder = Path(os.environ.get(MEMORY_VARIABLE) or "/dev/shm", f"comity-{os.geteuid()}")  # noqa: S108  checked below
-    remedy = f"set {MEMORY_VARIABLE} to a folder of a file system in memory"
+    remedy = f"set {MEMORY_VARIABLE} to a directory on an in-memory file system"
     if not make and not os.path.lexists(folder):
         return folder
     try:
@@ -32,8 +32,11 @@ def memory_folder(*, make: bool = True) -> Path:
         status = folder.lstat()
     except OSError as exc:
         raise ConfigError(
-            f"sealed data need a folder in memory, and {folder} fails ({exc.strerror}): {remedy}"
+            f"Sealed data requires an in-memory directory, but {folder} is not usable ({exc.strerror}). To"
+            f" fix this, {remedy}."
         ) from exc
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise ConfigError(f"{folder} is not a folder of this user alone: delete it, or {remedy}")
+        raise ConfigError(
+            f"{folder} must be a directory that only the current user can access. Delete it, or {remedy}."
+        )
     return folder

@@ -47,7 +47,7 @@ class Route:
 
     def __str__(self) -> str:
         """Words for the end of an error message."""
-        return f" (through the proxy {self.proxy})" if self.proxy is not None else ""
+        return f" (via the proxy {self.proxy})" if self.proxy is not None else ""
 
 
 def route_to(url: SplitResult, timeout_s: float) -> Route:
@@ -92,7 +92,7 @@ def proxy_for(scheme: str, host: str, port: int) -> Proxy | None:
     except ValueError:
         # The value may hold a password, so it is not shown.
         variable = f"{scheme if named.get(scheme) else 'all'}_proxy".upper()
-        raise ConfigError(f"{variable} has to name a proxy as http://HOST:PORT") from None
+        raise ConfigError(f"{variable} must be a proxy URL in the format http://HOST:PORT.") from None
 
 
 def proxy_at(text: str, password: bytes = b"") -> Proxy:
@@ -136,7 +136,7 @@ class _Tunnel(http.client.HTTPSConnection):
         with contextlib.closing(http.client.HTTPResponse(self.sock, method="CONNECT")) as answer:
             answer.begin()
             if answer.status != HTTPStatus.OK:
-                raise OSError(f"the proxy answers {answer.status} {answer.reason}"[:200])
+                raise OSError(f"the proxy returned {answer.status} {answer.reason}"[:200])
         self.sock = self._secure.wrap_socket(self.sock, server_hostname=self.host)
 
 

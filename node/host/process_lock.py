@@ -76,5 +76,5 @@ def how_to_stop(path: Path) -> str:
     if pid is None:
         return ""
     # A process outside of this container has no id here.
-    by_hand = f"`kill {pid}`" if pid else "end its process"
-    return f"{by_hand}, or `systemctl stop comity-node` if it is a service"
+    by_hand = f"`kill {pid}`" if pid else "terminate its process"
+    return f"{by_hand}, or `systemctl stop comity-node` if it runs as a service"

@@ -44,12 +44,12 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
         may_claim = record.header.outcome in ("observed", "approved")
         claim = getattr(decode_body(record), "claim", "") if may_claim else ""
     except DecodeError as exc:
-        raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
+        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
     kind = record.header.kind
     if "submitted" not in record.kind.traits:
         taken = ", ".join(sorted(kinds_with("submitted")))
         raise Refused(
-            "kind_not_taken", f"records of kind {kind} cannot be submitted here; possible are {taken}", 422
+            "kind_not_taken", f"Records of kind {kind} cannot be submitted. Accepted kinds: {taken}.", 422
         )
     if claim == LET_GO:
         _require_officer(core, record)
@@ -57,7 +57,9 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
         _require_no_reason_for_answer(core, record)
     if claim == LOOKED:
         raise Refused(
-            "look_refused", "a look is recorded only when rows are shown: use `comity release show`", 409
+            "look_refused",
+            "A preview is recorded only when the rows are displayed. Use `comity release show`.",
+            409,
         )
     if kind == "epoch":
         return _take_epoch(core, record)
@@ -76,9 +78,9 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     if admission.parked:
         raise Refused(
             "authority_unknown",
-            "no credential or certificate for the record's key is known here",
+            "This node has no credential or certificate for the key that signed the record.",
             409,
-            "publish the credential or certificate that the record names first, or wait until it has arrived",
+            "Publish the record's credential or certificate first, or wait for this node to receive it.",
         )
     take_ticket(core, record)
     return {"record": record.id.hex(), "kind": kind, "new": True, "told": list(peers)}
@@ -90,7 +92,8 @@ def _require_officer(core: CoalitionCore, record: SignedRecord) -> None:
             core.holdings, governance_in(core), record.header.authority, answer, core.clock.now()
         ):
             text = (
-                f"only a person of {answer.member} who may approve {answer.body.asset} can let its figures go"
+                f"Only a person at {answer.member} who can approve {answer.body.asset} can release its"
+                " withheld aggregates."
             )
             raise Refused("record_refused", text, 422)
 
@@ -102,7 +105,8 @@ def _require_no_reason_for_answer(core: CoalitionCore, decline: SignedRecord) ->
     for version in core.holdings.get_all(decline.header.subject, Actuation):
         if is_answer(version.body.asset):
             text = (
-                f"the asker would read this reason, so the decline of an answer has the reason {NO_REASON!r}"
+                f"When you decline a site response, the reason must be {NO_REASON!r}, because the requester"
+                " can read it."
             )
             raise Refused("record_refused", text, 422)
 
@@ -144,9 +148,11 @@ def take_ticket(core: CoalitionCore, record: SignedRecord) -> None:
     credential = core.holdings.get(ticket.authority, Credential)
     for held in named:
         why = (
-            "its credential is not known here" if credential is None else why_refused(core, held, credential)
+            "this node does not have the ticket's credential"
+            if credential is None
+            else why_refused(core, held, credential)
         )
         if why:
-            raise Refused("record_refused", f"run {held.run} would be refused with this ticket: {why}", 422)
+            raise Refused("record_refused", f"Run {held.run} would be refused with this ticket: {why}.", 422)
     for held in named:
         remember_ticket(core, held, record)

@@ -50,7 +50,7 @@ PARTITION_TAG: Final = "dagster/partition"
 
 PAGE_BYTES_MAX: Final = 16_384
 """The part of a page that is read for its words."""
-LOGIN_HINT: Final = "if it wants a login or a token, give a header with --header or COMITY_DAGSTER_HEADERS"
+LOGIN_HINT: Final = "if it requires a login or token, pass a header with --header or COMITY_DAGSTER_HEADERS"
 _LOGIN: Final = frozenset({301, 302, 303, 307, 308, 401, 403})
 _HEADER_NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _HEADER_VALUE: Final = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
@@ -169,15 +169,20 @@ class Webserver:
     def __post_init__(self) -> None:
         parts = urllib.parse.urlsplit(self.url)
         if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
-            raise ConfigError(f"{self.url[:200]!r} is not the address of a webserver: http://HOST:PORT")
+            raise ConfigError(
+                f"Invalid webserver URL {self.url[:200]!r}. Expected the format http://HOST:PORT."
+            )
         if parts.username is not None:
             raise ConfigError(
-                "leave user and password out of the webserver's address, and give them as a header"
+                "The webserver URL must not contain a username or password. Pass credentials in a header"
+                " instead."
             )
         for name, value in self.headers.items():
             # The value may be a secret, so it is not shown.
             if not _HEADER_NAME.fullmatch(name) or not _HEADER_VALUE.fullmatch(value):
-                raise ConfigError(f"the header {name[:80]!r} has a character that no header may have")
+                raise ConfigError(
+                    f"The header {name[:80]!r} contains a character that is not allowed in HTTP headers."
+                )
 
     def find(self, job: str, location: str = "", repository: str = "") -> Place:
         """The place of a job.
@@ -187,7 +192,7 @@ class Webserver:
             OrchestratorError: the webserver gives no answer.
         """
         answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
-        listed = self._read(answer, _Repositories, "lists no code locations")
+        listed = self._read(answer, _Repositories, "did not return its code locations")
         places: list[Place] = []
         for node in listed.nodes:
             place = Place(node.location.name, node.name, job)
@@ -197,10 +202,13 @@ class Webserver:
         if not places:
             where = "/".join(filter(None, (location, repository)))
             within = f" in {where}" if where else ""
-            raise ConfigError(f"no code location of {self.url} has a job {job!r}{within}")
+            raise ConfigError(f"The job {job!r} was not found{within} at {self.url}.")
         if len(places) > 1:
             where = ", ".join(f"{place.location}/{place.repository}" for place in places[:8])
-            raise ConfigError(f"job {job!r} is in {where}: name one with --location and --repository")
+            raise ConfigError(
+                f"The job {job!r} exists in more than one place: {where}. Choose one with --location and"
+                " --repository."
+            )
         return places[0]
 
     def require_partition(self, place: Place, partition: str, assets: Sequence[str] = ()) -> None:
@@ -216,26 +224,30 @@ class Webserver:
         """
         job = _job_selector(place)
         answer = self.ask(_ASSETS, {"job": job, "keys": _paths(assets)}).get("assetNodes")
-        listed = self._read(answer, list[_Asset], f"lists no assets of {place.job}")
+        listed = self._read(answer, list[_Asset], f"did not return the assets of {place.job}")
         whole = ["/".join(asset.assetKey.path) for asset in listed if not asset.isPartitioned]
         if partition and whole and (assets or len(whole) == len(listed)):
             raise ConfigError(
-                f"without partitions: {', '.join(whole[:8])}; launch what has none without --partition"
+                f"These assets are not partitioned: {', '.join(whole[:8])}. Launch them without --partition."
             )
         # In Dagster, all partitioned assets of a run have the same partitions, so one asset is enough.
         path = next((asset.assetKey.path for asset in listed if asset.isPartitioned), None)
         if path is None:
             return
         keys = self.ask(_PARTITIONS, {"job": job, "keys": [{"path": path}]}).get("assetNodes")
-        partitioned = self._read(keys, list[_Keys], f"lists no partitions of {'/'.join(path)}")
+        partitioned = self._read(keys, list[_Keys], f"did not return the partitions of {'/'.join(path)}")
         known = [key for asset in partitioned for key in asset.partitionKeys]
         if partition in known:
             return
         some = ", ".join(known[-PARTITIONS_SHOWN:]) or "none yet"
-        those = f"the last of {len(known)}: {some}" if len(known) > PARTITIONS_SHOWN else f"there are: {some}"
+        those = (
+            f"Latest partitions ({len(known)} in total): {some}"
+            if len(known) > PARTITIONS_SHOWN
+            else f"Available partitions: {some}"
+        )
         if partition:
-            raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}; {those}")
-        raise ConfigError(f"{'/'.join(path)} is partitioned: name one with --partition; {those}")
+            raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}. {those}.")
+        raise ConfigError(f"{'/'.join(path)} is partitioned, so you must specify --partition. {those}.")
 
     def launch(self, wanted: Launch) -> str:
         """Launch a run, and return its id.
@@ -260,7 +272,7 @@ class Webserver:
             "executionMetadata": {"tags": [{"key": k, "value": v} for k, v in sorted(tags.items())]},
         }
         answer = self.ask(_LAUNCH, {"params": params}).get("launchRun")
-        return self._read(answer, _Launched, f"does not launch {wanted.place.job}").run.runId
+        return self._read(answer, _Launched, f"did not launch {wanted.place.job}").run.runId
 
     def _dimensions(self, wanted: Launch) -> dict[str, str]:
         """The tags that give a function its key in each dimension. Without them Dagster passes one plain text."""
@@ -269,7 +281,9 @@ class Webserver:
             return {}
         job = _job_selector(wanted.place)
         answer = self.ask(_DIMENSIONS, {"job": job, "keys": _paths(wanted.assets)}).get("assetNodes")
-        for asset in self._read(answer, list[_Dimensions], f"lists no partitions of {wanted.place.job}"):
+        for asset in self._read(
+            answer, list[_Dimensions], f"did not return the partitions of {wanted.place.job}"
+        ):
             # Dagster lists them in the order in which a key names them, and lets no key of one have a "|".
             names = [dimension.name for dimension in asset.partitionKeysByDimension]
             if len(names) > 1 and len(names) == len(keys):
@@ -283,7 +297,7 @@ class Webserver:
             OrchestratorError: the webserver gives no answer, or does not know the run.
         """
         answer = self.ask(_RUN, {"run": run}).get("runOrError")
-        state = self._read(answer, _Run, f"does not know run {run}")
+        state = self._read(answer, _Run, f"could not find run {run}")
         return RunState(run, state.status, {tag.key: tag.value for tag in state.tags})
 
     def ask(self, query: str, variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -297,7 +311,7 @@ class Webserver:
         if "data" not in answer and "errors" not in answer:
             words = _words_of(data)
             raise OrchestratorError(
-                f"{self.url} does not answer as Dagster's GraphQL does" + (f": {words}" if words else "")
+                f"{self.url} did not return a Dagster GraphQL response" + (f": {words}" if words else "")
             )
         fields = answer.get("data")
         if not isinstance(fields, dict):
@@ -319,14 +333,14 @@ class Webserver:
             response = route.connection.getresponse()
             data = response.read(ANSWER_BYTES_MAX + 1)
         except (OSError, http.client.HTTPException) as exc:
-            message = f"Dagster's webserver at {self.url} gives no answer{route}: {exc}"
+            message = f"Cannot reach the Dagster webserver at {self.url}{route}: {exc}"
             raise OrchestratorUnreachableError(message) from exc
         finally:
             route.connection.close()
         if response.status != HTTPStatus.OK:
             raise OrchestratorError(f"{self.url}{route} {_status_problem(response, data)}")
         if len(data) > ANSWER_BYTES_MAX:
-            raise OrchestratorError(f"{self.url} answers with more than {ANSWER_BYTES_MAX} bytes")
+            raise OrchestratorError(f"The response from {self.url} is larger than {ANSWER_BYTES_MAX} bytes.")
         return data
 
 
@@ -353,11 +367,11 @@ def _json_object(data: bytes) -> dict[str, Any]:
 
 
 def _status_problem(response: http.client.HTTPResponse, data: bytes) -> str:
-    status = f"answers with status {response.status}"
+    status = f"returned status {response.status}"
     place = response.getheader("Location", "")
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and place:
         # The query of a login's address may hold a secret.
-        words = f"it redirects to {place.partition('?')[0][:WORDS_MAX]}"
+        words = f"redirected to {place.partition('?')[0][:WORDS_MAX]}"
     else:
         answer = _json_object(data)
         words = _message(answer) if answer else _words_of(data) or response.reason[:WORDS_MAX]

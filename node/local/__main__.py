@@ -43,7 +43,7 @@ def main(words: Sequence[str]) -> int:
 def _run(action: str, home: Path, say: Any) -> None:
     node = local_node_at(home)
     if node is None:
-        raise ConfigError(f"{home} is not the directory of a local node")
+        raise ConfigError(f"{home} is not a local node directory.")
     if action == "start":
         from comity.node.local.project_rules import bring_into_force
 

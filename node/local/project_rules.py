@@ -89,8 +89,8 @@ def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
     hand = Hand(home, passphrase_from(None))
     if hand.config().member != member:
         raise ConfigError(
-            f"the rules name another organization now: {member}, not {hand.config().member}. To begin anew, delete"
-            f" {home.path}"
+            f"The organization in the rules changed from {hand.config().member} to {member}. To start over"
+            f" with a new local node, delete {home.path}"
         )
     held = hand.coalition()
     author = hand.organization(None, held.coalition)
@@ -101,7 +101,7 @@ def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
     write_coalition(draft, file)
     joined = join_coalition(hand, draft, None)
     if joined.problem:
-        raise ConfigError(f"the local node does not take the new rules: {joined.problem}")
+        raise ConfigError(f"The local node rejected the new rules: {joined.problem}")
 
 
 def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:

@@ -78,7 +78,9 @@ class Watch:
     def require_place(self) -> None:
         """Raise `Refused` with the code `busy` if `STREAMS_MAX` streams are open."""
         if self._streams >= STREAMS_MAX:
-            raise Refused("busy", f"{STREAMS_MAX} pages are open; close one", 503)
+            raise Refused(
+                "busy", f"The web UI is already open in {STREAMS_MAX} tabs. Close one and try again.", 503
+            )
 
     @contextmanager
     def watching(self) -> Generator[None]:

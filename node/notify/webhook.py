@@ -87,7 +87,7 @@ class Endpoint:
                 self._post, route, body, abandon_on_cancel=True, limiter=self._threads
             )
         hang_up(route.connection.sock)
-        return Failure(f"no answer in time{route}")
+        return Failure(f"the request timed out{route}")
 
     def _post(self, route: Route, body: bytes) -> Failure | None:
         """Send one request. Transport errors are failures, too."""
@@ -105,7 +105,7 @@ class Endpoint:
         if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             return None
         if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
-            return Failure(f"refused with status {status}{route}", is_final=True, status=status)
+            return Failure(f"rejected with status {status}{route}", is_final=True, status=status)
         pause_s = retry_after_s(answer.getheader("Retry-After", ""))
         return Failure(f"status {status}{route}", pause_s=pause_s, status=status)
 

@@ -162,25 +162,35 @@ class PageAccess:
         """Return the status and the problem of a request that is not let through; else None."""
         path = scope["path"]
         if origin is None:
-            hint = "behind a proxy, set `address` under [page] in node.toml, and start the node again"
-            return 403, Problem("host_wrong", "the page is not served under this host name", hint)
+            hint = (
+                "If the node is behind a proxy, set `address` under [page] in node.toml and restart the node."
+            )
+            return 403, Problem("host_wrong", "The web UI is not served at this hostname.", hint)
         if not _from_own_origin(scope, origin.url):
             if self._public and self._public == _header(scope, b"origin"):
-                message = "the proxy does not pass the host name on"
-                hint = "in nginx: proxy_set_header Host $http_host; in Apache: ProxyPreserveHost On"
+                message = "The proxy is not forwarding the Host header."
+                hint = (
+                    "In nginx, add `proxy_set_header Host $http_host;`. In Apache, add `ProxyPreserveHost"
+                    " On`."
+                )
                 return 403, Problem("host_wrong", message, hint)
-            return 403, Problem("origin_wrong", "this request came from a page other than the node's own")
+            return 403, Problem("origin_wrong", "This request did not come from the node's web UI.")
         if self._open > REQUESTS_MAX:
-            return 503, Problem("busy", f"{REQUESTS_MAX} requests are open; try again when some are answered")
+            return 503, Problem(
+                "busy", f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
+            )
         if path.startswith("/api/") and not f"{path}/".startswith(f"{LOGIN}/") and session is None:
-            hint = "`comity page` prints a new link"
-            return 401, Problem("session_ended", "there is no session, or it has ended", hint)
+            hint = "Run `comity page` to get a new link."
+            return 401, Problem("session_ended", "You are not signed in, or your session has expired.", hint)
         return None
 
     async def _admit(self, session: Session | None, scope: Scope, receive: Receive, send: Send) -> None:
         body = await (_body(receive) if session is not None else self._body_of_stranger(receive))
         if body is None:
-            message = f"a request has at most {BODY_BYTES_MAX} bytes and arrives within {BODY_TIMEOUT_S:g} s"
+            message = (
+                f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
+                f" {BODY_TIMEOUT_S:g} s."
+            )
             await answer(send, 413, Problem("body_too_large", message))
             return
         await self._app(scope, Replay(body, receive), send)

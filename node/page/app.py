@@ -144,9 +144,9 @@ class Page:
         if not self.address:
             raise Refused(
                 "page_off",
-                "this node serves no page",
+                "The web UI is not enabled on this node.",
                 409,
-                'set listen = "127.0.0.1:8410" under [page] in node.toml, and start the node again',
+                'Set listen = "127.0.0.1:8410" under [page] in node.toml and restart the node.',
             )
         return f"{self.address}#code={self.sessions.code(role)}"
 
@@ -208,7 +208,7 @@ class Page:
 def _session(request: Request) -> Session:
     session = request.scope["state"]["session"]
     if not isinstance(session, Session):
-        raise Refused("session_ended", "there is no session, or it has ended", 401)
+        raise Refused("session_ended", "You are not signed in, or your session has expired.", 401)
     return session
 
 
@@ -238,9 +238,9 @@ def _login_routes(sessions: Sessions, logins: Logins | None) -> Operations:
         if session is None:
             raise Refused(
                 "login_wrong",
-                "this link was used already, or is too old",
+                "This link has expired or was already used.",
                 403,
-                "`comity page` prints a new one",
+                "Run `comity page` to get a new link.",
             )
         log.info("page_entered", role=session.role)
         return opened(session, request)
@@ -262,7 +262,7 @@ async def _require_here(service: Service, name: str) -> None:
     if knowing and service.core not in knowing:
         there = knowing[0]
         raise Refused(
-            "coalition_other", f"this belongs to the coalition {there.name}", 409, there.coalition.hex()
+            "coalition_other", f"This item belongs to the coalition {there.name}.", 409, there.coalition.hex()
         )
 
 
@@ -360,9 +360,9 @@ def _person_routes(
         if _session(request).role != "operator":
             raise Refused(
                 "role_forbidden",
-                "this session is read-only",
+                "This session is read-only.",
                 403,
-                "`comity page` without --look-only prints a link that can also submit what you sign",
+                "To get a link that lets you submit signed records, run `comity page` without --look-only.",
             )
         record = _record_of(form)
         return json_answer(await service.call(submit_record, core, record.encoded()))
@@ -380,9 +380,13 @@ def _record_of(form: SignedForm) -> SignedRecord:
     try:
         record = decode_record(base64.b64decode(form.record, validate=True))
     except (ValueError, DecodeError) as exc:
-        raise Refused("record_unreadable", f"not a record: {exc}", 422) from exc
+        raise Refused("record_unreadable", f"Invalid record: {exc}", 422) from exc
     if record.header.kind not in TAKEN:
-        raise Refused("kind_not_taken", f"the page takes no record of kind {record.header.kind}", 422)
+        raise Refused(
+            "kind_not_taken",
+            f"Records of kind {record.header.kind} cannot be submitted through the web UI.",
+            422,
+        )
     return record
 
 
@@ -402,7 +406,7 @@ def _file_routes(*, has_provider: bool) -> Operations:
     async def file(name: str) -> Response:
         data = files.get(name)
         if data is None:
-            raise Refused("not_found", "there is no such file", 404)
+            raise Refused("not_found", "File not found.", 404)
         return Response(data, media_type=_TYPES[Path(name).suffix])
 
     return router

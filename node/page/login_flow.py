@@ -66,7 +66,10 @@ class Logins:
             or int(ticket.split(".", maxsplit=1)[0]) < asked_at
         ):
             raise Refused(
-                "login_wrong", "this login did not begin here, or is too old", 403, "Sign in again."
+                "login_wrong",
+                "This sign-in attempt has expired or was not started from this web UI.",
+                403,
+                "Sign in again.",
             )
         person = await self._ask(partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce))
         session = self._sessions.admit(person.subject, asked_at + config.login_recheck_s)
@@ -88,14 +91,18 @@ class Logins:
     async def _ask(self, work: Callable[[], T]) -> T:
         """Ask the provider for somebody without a session. Details of a failure go only to the log."""
         if not self._for_logins.available_tokens:
-            raise Refused("busy", "too many people are logging in", 503, "Try again.")
+            raise Refused("busy", "Too many sign-ins are in progress.", 503, "Try again.")
         try:
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._for_logins)
         except ComityError as exc:
             log.warning("page_login_failed", detail=str(exc))
-            why = str(exc) if isinstance(exc, NotAllowedError) else "the provider has not confirmed the login"
+            why = (
+                str(exc)
+                if isinstance(exc, NotAllowedError)
+                else "The identity provider did not confirm the sign-in."
+            )
             raise Refused(
-                "login_wrong", why, 403, "The node's operator finds the reason in its log."
+                "login_wrong", why, 403, "The node's operator can find the reason in the node's log."
             ) from exc
 
     async def _recheck(self, session: Session, person: Person, scope: trio.CancelScope) -> None:

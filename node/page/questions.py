@@ -49,7 +49,7 @@ def question_routes(
     async def question(name: str, request: Request) -> Response:
         await require_here(wanted := id_of(name).hex())
         if not (listed := await entries(request, 1, wanted)):
-            raise Refused("not_found", "your node knows no such question", 404)
+            raise Refused("not_found", "This query was not found on your node.", 404)
         names = filter(None, [listed[0].pooled, *listed[0].left[:1]])
         versions = [await service.call(_version, core, version) for version in names]
         return json_answer({"entry": listed[0], "versions": versions, "is_operator": _is_operator(request)})
@@ -57,7 +57,7 @@ def question_routes(
     @router.get("/figures/{version}")
     async def figures(version: str, request: Request) -> Response:
         if not _is_operator(request):
-            raise Refused("role_forbidden", "this session is read-only, and sees no figures", 403)
+            raise Refused("role_forbidden", "A read-only session cannot view aggregates.", 403)
         return json_answer(await service.call(showing.figures_of, core, site.home, id_of(version)))
 
     return router

@@ -24,7 +24,7 @@ ZIP_BYTES_MAX: Final = 64 * 2**20
 """The node and the browser hold the whole zip file in memory."""
 DRAFT: Final = "report-draft"
 """The folder in the home that holds a report until it is sent. A container may have no other folder to write in."""
-_COMMAND: Final = "choose a shorter period, or ask the node's operator to run `comity audit`"
+_COMMAND: Final = "Choose a shorter period, or ask the node's operator to run `comity audit`."
 
 log = structlog.get_logger("comity.node.page")
 
@@ -50,9 +50,11 @@ class Reports:
         @router.post("/reports")
         async def report(form: PeriodForm) -> Response:
             if form.since > form.until:
-                raise Refused("form_invalid", "the first day lies after the last day", 422)
+                raise Refused("form_invalid", "The start date is after the end date.", 422)
             if self._turn.locked():
-                raise Refused("busy", "the node is writing another report", 503, "try again in a minute")
+                raise Refused(
+                    "busy", "The node is already generating another report.", 503, "Try again in a minute."
+                )
             async with self._turn:
                 try:
                     return await self._answer(coalition, form)
@@ -83,10 +85,12 @@ class Reports:
             # The status is 1 also for a whole report that says that records are missing.
             if not await trio.Path(folder).exists():
                 log.warning("page_report_failed", error=ended.stderr.decode(errors="replace")[-1_000:])
-                raise Refused("node_fault", "the report cannot be written; the node's log says why", 500)
+                raise Refused(
+                    "node_fault", "The report could not be generated. Check the node's log for details.", 500
+                )
             log.info("page_report", since=str(form.since), until=str(form.until))
             return Response(await trio.to_thread.run_sync(_zipped, folder), media_type="application/zip")
-        raise Refused("node_timeout", f"the report takes longer than {REPORT_S:g} s", 503, _COMMAND)
+        raise Refused("node_timeout", f"Generating the report timed out after {REPORT_S:g} s.", 503, _COMMAND)
 
 
 def _remove(folder: Path) -> None:
@@ -99,5 +103,5 @@ def _zipped(folder: Path) -> bytes:
         for path in sorted(folder.rglob("*")):
             archive.write(path, path.relative_to(folder.parent))
     if zipped.stat().st_size > ZIP_BYTES_MAX:
-        raise Refused("form_invalid", f"the report has more than {ZIP_BYTES_MAX:,} bytes", 422, _COMMAND)
+        raise Refused("form_invalid", f"The report is larger than {ZIP_BYTES_MAX:,} bytes.", 422, _COMMAND)
     return zipped.read_bytes()

@@ -33,7 +33,11 @@ def result_routes(
     @router.post("/looks")
     async def looks(form: LookForm, request: Request) -> Response:
         if request.scope["state"]["session"].role != "operator":
-            raise Refused("role_forbidden", "this session is read-only, and a look leaves a record", 403)
+            raise Refused(
+                "role_forbidden",
+                "A read-only session cannot preview rows, because each preview creates a signed record.",
+                403,
+            )
         return json_answer(await look(service, runners, form))
 
     return router

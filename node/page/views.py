@@ -200,7 +200,7 @@ def intent(core: CoalitionCore, intent_id: bytes, public: str) -> Json:
     shown = intents_and_decisions.intent(core, intent_id)
     asked = core.holdings.get(intent_id, Intent)
     if asked is None:
-        raise Refused("not_found", f"no intent {intent_id.hex()[:16]} is held here", 404)
+        raise Refused("not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404)
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
     ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
     wanted = classes_wanted(shown.get("needs", ())).union(*(row["classes"] for row in ended))

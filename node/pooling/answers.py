@@ -23,6 +23,7 @@ from comity.node.clearance.clearing import unmet_by
 from comity.node.clearance.copy_status import copy_request, reason_of
 from comity.node.clearance.request import Remedy
 from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.problems import format_clause
 from comity.node.client.runner_pipe import MakeAnswer, Recall
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.agents import start_of_day
@@ -66,7 +67,7 @@ def standing_of(core: CoalitionCore, home: Home, question: QuestionRecord) -> St
         return Standing("unanswered")
     answered = question_behind(core.holdings, answer)
     if answered is not None and answered.id != question.id:
-        return Standing("declined", "another question has the same short id", is_public=True)
+        return Standing("declined", "another query has the same short ID", is_public=True)
     kept = pool_files.figures_of(home, answer.id)
     unmet = list(unmet_by(copy_request(core, answer, question.member)))
     for condition in unmet:
@@ -76,9 +77,9 @@ def standing_of(core: CoalitionCore, home: Home, question: QuestionRecord) -> St
         if condition.remedy is Remedy.NEW_VERSION:
             return Standing("unanswered", reason_of(condition), made=answer)
     if kept is None or kept.file.digest != answer.body.content.digest:
-        return Standing("unanswered", "the file of the answer is lost", made=answer)
+        return Standing("unanswered", "the response file is missing", made=answer)
     if unmet:
-        return Standing("waits", "; ".join(filter(None, (reason_of(unmet[0]), unmet[0].hint))), made=answer)
+        return Standing("waits", format_clause(reason_of(unmet[0]), unmet[0].hint), made=answer)
     return Standing("left" if is_copied(core, answer, question.member) else "ready", made=answer)
 
 
@@ -138,7 +139,7 @@ def _over_limit(core: CoalitionCore, question: QuestionRecord, offer: OfferRecor
     answers = filter(None, (next(own_versions(core, earlier), None) for earlier in of_table))
     if sum(answer.header.at >= today for answer in answers) < limit:
         return None
-    reason = f"its limit of questions for each day is {limit}: ask again after midnight UTC"
+    reason = f"the site's daily query limit of {limit} has been reached; try again after midnight UTC"
     return Standing("waits", reason, is_public=True)
 
 

@@ -63,9 +63,12 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     """
     offering, now = list(offers_of(core.holdings, form.table)), core.clock.now()
     if not offering:
-        raise _refused(f"no site offers {form.table}", f"a site runs: comity offer FILE --as {form.table}")
+        raise _refused(
+            f"No site offers the table {form.table}.",
+            f"A site can offer it by running: comity offer FILE --as {form.table}",
+        )
     if others := set(form.sites).difference(offering):
-        raise _refused(f"{min(others)} does not offer {form.table}; these sites do: {', '.join(offering)}")
+        raise _refused(f"{min(others)} does not offer {form.table}. It is offered by: {', '.join(offering)}.")
     credential = credential_of(core, StepForm("", "", "", "", "", [], credential=form.credential), defaults)
     purpose, _ = common_purpose([core], form.purpose, defaults.purpose)
     require_purpose(core, purpose, credential.body)
@@ -82,9 +85,9 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("form_invalid", misfit(exc), 422) from exc
     if reason := why_not_asked(core, question):
-        raise _refused(reason)
+        raise _refused(f"Cannot submit the query: {reason}.")
     if core.observed().covers(own_asset(core, question, POOLED)):
-        raise _refused(f"{POOLED}/** is in audit mode, and answers are pooled only under a permit")
+        raise _refused(f"{POOLED}/** is in audit mode, but pooling site responses requires a permit.")
     core.publish([question.record], durable=True)
     return question
 
@@ -97,7 +100,7 @@ def _is_same_question(earlier: Question, new: Question) -> bool:
 def own_question(core: CoalitionCore, question: str) -> QuestionRecord:
     asked = core.holdings.get(id_in_form(question, "question"), Question)
     if asked is None or asked.member != core.identity.member:
-        raise Refused("not_found", f"this organization has asked no question {question[:16]}", 404)
+        raise Refused("not_found", f"Your organization has no query with the ID {question[:16]}.", 404)
     return asked
 
 
@@ -108,7 +111,10 @@ async def collect(service: Service, site: Site, question: QuestionRecord, form: 
     if form.site in absent:
         return SiteAnswer("offline")
     if len(epoch.members) - len(absent) < epoch.quorum:
-        reason = f"no quorum: {epoch.quorum} of {len(epoch.members)} members have to vote; offline: {', '.join(absent)}"
+        reason = (
+            f"no quorum: {epoch.quorum} of {len(epoch.members)} members must vote, and these are offline:"
+            f" {', '.join(absent)}"
+        )
         return SiteAnswer("waits", reason)
     request = await service.call(_request, core, question, form)
     if form.site == core.identity.member:
@@ -131,7 +137,9 @@ def _likely_wait_reason(core: CoalitionCore, question: QuestionRecord, site: str
     """A site does not say why it waits. Its offer may."""
     approvals = approvals_under(core.holdings, offers_of(core.holdings, question.body.table).get(site))
     return (
-        "a person there approves each answer" if approvals else "its operator sees why, with `comity offer`"
+        "each response must be approved by a person at the site"
+        if approvals
+        else "the site's operator can see the reason by running `comity offer`"
     )
 
 
@@ -164,19 +172,19 @@ def _admit_answer(
     except DecodeError:
         answer = None
     if answer is None or answer.body.asset != asset:
-        return SiteAnswer("declined", "its answer came without its record")
+        return SiteAnswer("declined", "the site's response did not include its materialization record")
     offer = offer_behind(core.holdings, answer)
     if offer is None:
-        return SiteAnswer("working", "the record of its offer has not arrived")
+        return SiteAnswer("working", "this node has not received the site's offer yet")
     cut = offer.body.cut
     if not form.intent:
         return SiteAnswer("answered", asset=asset, cut=cut)
     intent = id_in_form(form.intent, "intent")
     if decisions.answer(core, intent).outcome not in PERMITTED:
-        raise Refused("not_permitted", "the intent has no permit")
+        raise Refused("not_permitted", "The intent has no permit.")
     permits = permits_of(core, intent)
     if not any(answer.id in held.intent.body.inputs() for held in permits):
-        return SiteAnswer("waits", "the permit names another version of its answer")
+        return SiteAnswer("waits", "the permit covers a different version of the site's response")
     clear(Request("extract", core, [(core, answer)], permits))
     return SiteAnswer("answered", asset=asset, file=reply.file, cut=cut)
 
@@ -191,10 +199,10 @@ def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[Coal
             continue
         if form.file is not None:
             if (form.file.digest, form.file.is_sealed) != (twin.body.content.digest, bool(twin.body.seal)):
-                raise Refused("form_invalid", "file: it is not the one that the version names", 422)
+                raise Refused("form_invalid", "`file` does not match the version's record.", 422)
             pool_files.keep_figures(home, twin.id, pool_files.Kept(form.file))
         return holder, twin
-    raise Refused("not_found", "this version has no figures that this organization has pooled", 404)
+    raise Refused("not_found", "This version is not the result of a pooled query by your organization.", 404)
 
 
 def bundle_of(core: CoalitionCore, pooled: VersionRecord) -> bytes:
@@ -205,4 +213,4 @@ def bundle_of(core: CoalitionCore, pooled: VersionRecord) -> bytes:
     try:
         return export_bundle((record.id for record in targets), core.holdings).encoded()
     except VerificationError as exc:
-        raise Refused("lineage_incomplete", str(exc), 409, "ask again when all sites are online") from exc
+        raise Refused("lineage_incomplete", str(exc), 409, "Try again when all sites are online.") from exc

@@ -45,10 +45,15 @@ def spelled(form: OfferForm, terms: Terms) -> OfferForm:
     names = {name.casefold(): name for name in terms.names}
     for name in (*form.columns, *form.values, *form.lacks):
         if name.casefold() not in names:
-            raise refused(f"the terms of {terms.name} have no column {name}, only {first_of(terms.names)}")
+            raise refused(
+                f"The table definition of {terms.name} has no column {name}. Its columns are:"
+                f" {first_of(terms.names)}"
+            )
     lacks = sorted({names[name.casefold()] for name in form.lacks})
     if terms.person in lacks:
-        raise refused(f"no site can leave out {terms.person}: Comity counts the persons by it")
+        raise refused(
+            f"The column {terms.person} cannot be omitted, because Comity uses it to count individuals."
+        )
     return replace(
         form,
         columns={names[name.casefold()]: own for name, own in form.columns.items()},
@@ -66,17 +71,24 @@ def drafted(core: CoalitionCore, home: Home, form: OfferForm) -> tuple[Offer, bo
     terms = tables_in_force(core.holdings)[form.table]
     classes = [entry.name for entry in governance_in(core).taxonomy.classes]
     if 0 < form.least_group < terms.least_group:
-        raise refused(f"the terms ask for groups of {terms.least_group}, and a site can only be stricter")
+        raise refused(
+            f"The table definition requires a minimum group size of {terms.least_group}. A site can raise"
+            " this minimum but not lower it."
+        )
     if form.questions_per_day > terms.questions_per_day:
         raise refused(
-            f"the terms allow {terms.questions_per_day} questions a day, and a site can only be stricter"
+            f"The table definition allows {terms.questions_per_day} queries per day. A site can lower this"
+            " limit but not raise it."
         )
     if form.approval not in ("", *classes):
-        raise refused(f"{core.name} has no class of authority {form.approval}, only {first_of(classes)}")
+        raise refused(
+            f"{core.name} has no authority class {form.approval}. Its authority classes are:"
+            f" {first_of(classes)}"
+        )
     if others := set(form.askers) - core.holdings.epoch.members.keys():
-        raise refused(f"{min(others)} is not a member of {core.name}")
+        raise refused(f"{min(others)} is not a member of {core.name}.")
     if form.days < 1:
-        raise refused("an offer holds for a day at least")
+        raise refused("An offer must be valid for at least one day.")
     # Each answer is a step under this credential.
     credential_of(core, StepForm("", "", "", "", "", []), Defaults("", automation_of(core)))
     memory = _earlier_memory(core, home, form)
@@ -111,9 +123,9 @@ def _earlier_memory(core: CoalitionCore, home: Home, form: OfferForm) -> bytes |
             memories.add(offer.body.memory)
     if len(memories) > 1:
         raise refused(
-            f"these data were offered under another name, and other data as {form.table}. New answers could not be"
-            " compared with the earlier answers of both",
-            "have the members describe a table with a new name",
+            "This data was previously offered under a different name, and different data was offered as"
+            f" {form.table}. Comity cannot check new responses against both response histories.",
+            "Ask the members to define a table with a new name.",
         )
     return next(iter(memories), None)
 
@@ -158,7 +170,7 @@ def data_behind(core: CoalitionCore, home: Home, offer: OfferRecord) -> OfferedD
     """As `data_of`, for an offer in force."""
     form = pool_files.form_of(home, offer.id)
     if form is None:
-        raise refused("this node does not know the table behind the offer", "offer the table again")
+        raise refused("This node has no record of which data the offer refers to.", "Offer the table again.")
     return data_of(core, home, form, offer.body)
 
 
@@ -171,7 +183,10 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     asset = asset_id(core, form.asset or form.table)
     core.coalitions.require_open([asset])
     if core.observed().covers(asset):
-        raise refused(f"{asset} is in audit mode, so its rules would not apply", "stop audit mode for it")
+        raise refused(
+            f"{asset} is in audit mode, so its rules would not be enforced.",
+            "End audit mode for this asset first.",
+        )
     table = _own_usable_table(core, asset) if form.asset else None
     state = table.ids() if table is not None else _file_state(Path(form.file))
     # Another reading of the same bytes is another table. Offers without these options keep their stamps.
@@ -194,11 +209,12 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
 
 def _own_usable_table(core: CoalitionCore, asset: str) -> Table:
     if member_of(asset) != core.identity.member:
-        raise refused(f"{asset} is a partner's asset, and a site offers only its own")
+        raise refused(f"{asset} belongs to a partner. A site can offer only its own assets.")
     table = newest_table(core, asset, PRODUCTION)
     if table is None:
         raise refused(
-            f"there is no such file, and no version of {asset}", "check the name, or materialize it"
+            f"There is no file with this name and no version of the asset {asset}.",
+            "Check the name, or materialize the asset.",
         )
     require_usable(core, table)
     return table
@@ -206,14 +222,15 @@ def _own_usable_table(core: CoalitionCore, asset: str) -> Table:
 
 def _file_state(path: Path) -> list[str]:
     if not path.is_absolute():
-        raise refused("an offer needs an asset, or the absolute path of a file")
+        raise refused("An offer requires an asset or an absolute file path.")
     try:
         state = path.stat()
     except (OSError, ValueError) as exc:
         hint = (
-            "a node that runs as a service has its own /tmp, and may not see /home: move the file, as to /srv"
+            "A node that runs as a service has a private /tmp and may not have access to /home. Move the"
+            " file to a directory such as /srv."
         )
-        raise refused(f"the node cannot read {path}: {getattr(exc, 'strerror', exc)}", hint) from exc
+        raise refused(f"The node cannot read {path}: {getattr(exc, 'strerror', exc)}.", hint) from exc
     return [str(value) for value in (path, state.st_ino, state.st_size, state.st_ctime_ns)]
 
 

@@ -21,7 +21,7 @@ from comity.node.agents.result_rows import figures_in
 from comity.node.clearance.clearing import clear
 from comity.node.clearance.request import Request
 from comity.node.client.pool_forms import OfferedTable, OfferEntry, OwnOffer, QuestionEntry
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, join_sentences
 from comity.node.client.runner_pipe import Done
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.questions import own_asset, own_versions, questions
@@ -71,17 +71,17 @@ def _offer_entry(core: CoalitionCore, offer: OfferRecord) -> OfferEntry:
 
 def failure_of(done: Done) -> str:
     """Why a job has failed, for the site's own people."""
-    return ": ".join(filter(None, (done.message, done.private)))
+    return join_sentences(done.message, done.private)
 
 
 def own_offer(core: CoalitionCore, home: Home, offer: OfferRecord, checked: Done) -> OwnOffer:
     form, table = pool_files.form_of(home, offer.id), offer.body.table
     problems = [*filter(None, [failure_of(checked)]), *checked.misfits]
     if checked.lacks_memory:
-        leaves = "no answer leaves" if offer.body.cut else "only ranges of counts leave"
+        leaves = "no responses are sent" if offer.body.cut else "only count ranges are sent"
         problems.append(
-            f"The memory of earlier answers is lost or full, or does not recognise these rows. So {leaves}."
-            f" To go on without it: comity offer --accept-loss {table}"
+            f"The history of earlier responses is lost, is full, or does not match these rows, so {leaves}."
+            f" To continue without it, run: comity offer --accept-loss {table}"
         )
     source = (form.asset or form.file) if form is not None else ""
     entry = _offer_entry(core, offer)
@@ -156,8 +156,8 @@ def figures_of(core: CoalitionCore, home: Home, version: bytes) -> FigureTable:
     if is_answer(record.body.asset) and not recipients(core.holdings, record):
         raise Refused(
             "look_refused",
-            "this answer has not left, so only its officer sees it",
-            hint="comity release show",
+            "This response has not been sent, so only an approver can view it.",
+            hint="An approver can view it with `comity release show`.",
         )
     cleared = clear(Request("check", core, [(core, record)]))
     return figures_in(cleared, home, ShareRelease(NO_SALT, to=core.identity.node, role="check"))

@@ -84,7 +84,9 @@ class Site:
                 )
                 if done.code or done.misfits:
                     reasons = done.misfits or [failure_of(done)]
-                    raise offers.refused("\n".join(["nothing is offered.", *reasons, *done.assumptions]))
+                    raise offers.refused(
+                        "\n".join(["The table was not offered.", *reasons, *done.assumptions])
+                    )
             except BaseException:
                 if is_new:
                     with trio.CancelScope(shield=True):
@@ -100,7 +102,7 @@ class Site:
         offer = await service.call(offers.own_offer, core, form.table)
         if offer is None:
             raise offers.refused(
-                f"this organization does not offer {form.table}", "`comity offer` lists the offers"
+                f"Your organization does not offer {form.table}.", "To list your offers, run `comity offer`."
             )
         if form.change == "withdraw":
             await service.call(offers.withdraw, core, form.table)
@@ -110,7 +112,8 @@ class Site:
             done = await self.check(service, offer)
             if not done.lacks_memory:
                 raise offers.refused(
-                    failure_of(done) or f"the memory of {form.table} is whole, so there is no loss to accept"
+                    failure_of(done)
+                    or f"The response history for {form.table} is intact, so there is no loss to accept."
                 )
             own_form = (await service.call(offers.data_behind, core, self.home, offer)).form
             cut = await service.call(core.clock.now) if own_form.cut else 0
@@ -125,7 +128,7 @@ class Site:
                 recalls = await service.call(answers.recalls, core, self.home, body.memory)
                 for recall in recalls:
                     if failure := failure_of(await self._runners.do(POOL, recall)):
-                        raise offers.refused(f"the memory stays lost: {failure}")
+                        raise offers.refused(f"The response history could not be reset: {failure}")
             except BaseException:
                 with trio.CancelScope(shield=True):
                     await trio.Path(data.memory).unlink(missing_ok=True)
@@ -136,7 +139,7 @@ class Site:
         """Compare the offered table, as it is now, with the terms."""
         core = service.core
         if ended := await service.call(why_ended, core.holdings, offer, core.clock.now()):
-            return Done("offer_refused", f"{ended}: offer the table again")
+            return Done("offer_refused", f"Offer the table again, because {ended}.")
         try:
             data = await service.call(offers.data_behind, core, self.home, offer)
             return await self._runners.do(POOL, CheckOffer(data, offer.body.least_group))
@@ -150,7 +153,7 @@ class Site:
         core = service.core
         question = await service.call(lambda: core.holdings.get(request.question, Question))
         if question is None or question.member != member:
-            return AnswerFrame("declined", "it knows no such question of yours")
+            return AnswerFrame("declined", "the site has no record of this query from your organization")
         try:
             if request.again:
                 standing = await service.call(answers.standing_of, core, self.home, question)

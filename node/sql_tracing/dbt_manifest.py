@@ -116,7 +116,7 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
         nodes = read.nodes | read.sources | (read.functions or {})
         keys = {unique_id: _asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
-        raise ConfigError(f"this is not a manifest of dbt: {exc}") from exc
+        raise ConfigError(f"Invalid dbt manifest: {exc}") from exc
     return [
         DbtTable(
             id=unique_id,
@@ -175,7 +175,10 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
             name: msgspec.convert(meta, DbtStatement).data_class for name, meta in stated.items() if meta
         }
     except msgspec.ValidationError as exc:
-        problem = f"meta.comity of a column of {unique_id} in dbt is not of the form {{data_class: health}}"
+        problem = (
+            f"A column of the dbt node {unique_id} has an invalid meta.comity. Expected a mapping such as"
+            " {data_class: health}"
+        )
         raise ConfigError(f"{problem}: {exc}") from exc
     dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
     if unique_id not in nodes or nodes[unique_id].language != "sql":

@@ -42,7 +42,7 @@ class Tables:
             else:
                 names = [*renamed, *(column.lower() for column in real[len(renamed) :])]
                 if len(set(names)) != len(real):
-                    raise ValueError("two columns have one name")
+                    raise ValueError("two columns have the same name")
                 self.columns[name] = {
                     shown: frozenset({column}) for shown, column in zip(names, real, strict=True)
                 }
@@ -168,7 +168,7 @@ def _rename_in_subquery(table: Any) -> None:
 
 def _real_columns(table: Any, dialect: str, columns_of: ColumnsOf) -> list[str] | None:
     if isinstance(table.this, exp.Anonymous) and table.this.name.lower() == "query":
-        raise ValueError("a text is run as a query")
+        raise ValueError("the query runs a string as SQL")
     bare = exp.Table(
         **{key: part.copy() for key in ("this", "db", "catalog") if (part := table.args.get(key))}
     )
@@ -206,7 +206,7 @@ def cte_of(table: Any) -> Any:
             if cte.alias != table.name:
                 continue
             if at > own:
-                raise ValueError("a query of a WITH reads a later one")
+                raise ValueError("a CTE references a later CTE")
             body = cte.this.unnest()
             is_step = isinstance(body, exp.Union) and id(body.expression) in path
             if at < own or (cte.parent.args.get("recursive") and is_step):

@@ -116,7 +116,10 @@ class Database:
             connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
             (mode,) = connection.execute("PRAGMA journal_mode=WAL").fetchone()
             if mode != "wal":
-                raise StoreError(f"store {self.path}: this file system cannot hold a write-ahead log")
+                raise StoreError(
+                    f"Cannot open the store {self.path}: its file system does not support SQLite's"
+                    " write-ahead log."
+                )
             for pragma in (
                 "synchronous=NORMAL",
                 # On macOS the ordinary sync stops at the cache of the drive.
@@ -140,7 +143,7 @@ class Database:
             if not tables:
                 self._create()
             elif "facts" not in tables:
-                raise StoreError(f"{self.path} is a database, but not a store of Comity")
+                raise StoreError(f"{self.path} is a SQLite database but not a Comity store.")
             schema = self._fact("schema")
             require_schema(self.path, schema)
             if schema != str(SCHEMA):
@@ -168,7 +171,7 @@ class Database:
         if row is None and name == _COPIED:
             return ""
         if row is None:
-            raise StoreError(f"store {self.path} does not say its {name}")
+            raise StoreError(f"The store {self.path} is missing its `{name}` metadata.")
         return str(row[0])
 
     def _set_fact(self, name: str, value: str) -> None:
@@ -180,7 +183,7 @@ class Database:
             if self._closed:
                 return
             if self._depth:
-                raise LocalProtocolError("a store is not closed inside of a batch")
+                raise LocalProtocolError("cannot close a store inside a batch")
             self._closed = True
             # Lock and connections are released even if the disk is full.
             with ExitStack() as after:
@@ -195,7 +198,7 @@ class Database:
         Call it every few seconds, from a worker thread.
         """
         if self._closed:
-            raise StoreError(f"store {self.path} is closed")
+            raise StoreError(f"The store {self.path} is closed.")
         # On a connection of its own, so that neither readers nor writers wait while pages are copied.
         with self._translated, closing(self._connect()) as connection:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
@@ -228,7 +231,9 @@ class Database:
             try:
                 yield
                 if self._spoilt:
-                    raise LocalProtocolError("a write of this batch failed, so none of it is kept")
+                    raise LocalProtocolError(
+                        "a write in this batch failed, so the whole batch is rolled back"
+                    )
                 began = time.perf_counter()
                 self._writer.execute("COMMIT")
                 self.committed(time.perf_counter() - began)
@@ -252,7 +257,7 @@ class Database:
 
     def _nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
         if durable and not self._durable:
-            raise LocalProtocolError("a durable write inside of a batch that is not durable")
+            raise LocalProtocolError("cannot make a durable write inside a non-durable batch")
         self._depth += 1
         try:
             yield

@@ -54,7 +54,7 @@ class Heading(msgspec.Struct, frozen=True, gc=False):
 
     def named(self, record: bytes) -> str:
         """The record in words, with its id."""
-        return f"{self.kind.replace('_', ' ')} {record.hex()} of {date_of(self.at)}"
+        return f"{self.kind.replace('_', ' ')} {record.hex()} from {date_of(self.at)}"
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):

@@ -34,8 +34,8 @@ class StoreLock:
             holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
             os.close(self._descriptor)
             raise StoreInUseError(
-                f"the store {path.with_suffix('')} is in use by process {holder or 'unknown'}, for example by a node"
-                " that runs already. Stop that process first"
+                f"The store {path.with_suffix('')} is in use by process {holder or 'unknown'}, possibly a"
+                " node that is already running. Stop that process first."
             ) from exc
         os.ftruncate(self._descriptor, 0)
         os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
@@ -76,4 +76,6 @@ def make_private(path: Path) -> None:
     finally:
         os.close(descriptor)
     if mode & _OTHERS:
-        raise StoreError(f"others can read the store {path} (mode {mode:04o}): chmod 600 {path}")
+        raise StoreError(
+            f"Other users can access the store {path} (mode {mode:04o}). To fix this, run: chmod 600 {path}"
+        )

@@ -230,7 +230,7 @@ def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
 
 def require_kind(record: SignedRecord, kind: str) -> None:
     if record.header.kind != kind:
-        raise LocalProtocolError(f"a record of kind {record.header.kind} where {with_article(kind)} is kept")
+        raise LocalProtocolError(f"expected {with_article(kind)}, got a record of kind {record.header.kind}")
 
 
 def signature_bytes(record: SignedRecord) -> bytes:
@@ -264,8 +264,8 @@ def withheld_bytes(row: Withheld) -> bytes:
     packed = encode(list(row.values))
     if len(row.values) > ITEMS_MAX or len(packed) > WITHHELD_BYTES_MAX:
         raise LocalProtocolError(
-            f"{len(row.values)} withheld values of {len(packed)} bytes; "
-            f"at most {ITEMS_MAX} of {WITHHELD_BYTES_MAX} are kept"
+            f"cannot store {len(row.values)} withheld values ({len(packed)} bytes); the limits are"
+            f" {ITEMS_MAX} values and {WITHHELD_BYTES_MAX} bytes"
         )
     return packed
 
@@ -280,7 +280,7 @@ def wanted_statuses(status: Collection[str] | None) -> tuple[str, ...] | None:
         return None
     wanted = tuple(sorted(set(status)))
     if len(wanted) > STATUSES_MAX:
-        raise LocalProtocolError(f"{len(wanted)} statuses in one query; at most {STATUSES_MAX} are allowed")
+        raise LocalProtocolError(f"the query has {len(wanted)} statuses, but the limit is {STATUSES_MAX}")
     return wanted
 
 
@@ -329,9 +329,11 @@ def record_of(row: Row) -> SignedRecord:
         value: Any = plain if plain is not None else decode_value(signatures, RECORD_BYTES_MAX)
         record = assemble(header, body, tuple(Signature(key, suite, sig) for key, suite, sig in value))
     except (DecodeError, TypeError, ValueError) as exc:
-        raise StoreError(f"record {record_id.hex()[:16]} is damaged in the store: {exc}") from exc
+        raise StoreError(f"Record {record_id.hex()[:16]} is corrupted in the store: {exc}") from exc
     if record.id != record_id:
-        raise StoreError(f"record {record_id.hex()[:16]} is damaged in the store: its id is another")
+        raise StoreError(
+            f"Record {record_id.hex()[:16]} is corrupted in the store: its content does not match its ID."
+        )
     return record
 
 
@@ -347,7 +349,7 @@ def withheld_of(row: Row) -> Withheld:
         # A column of SQLite holds a value of any type.
         return msgspec.convert(dict(zip(_WITHHELD, (*known, values), strict=True)), Withheld)
     except (DecodeError, msgspec.ValidationError) as exc:
-        raise StoreError(f"what was withheld from {row[1]!r} is damaged in the store: {exc}") from exc
+        raise StoreError(f"The withheld values for {row[1]!r} are corrupted in the store: {exc}") from exc
 
 
 def columns_of(row: Any) -> dict[str, Any]:

@@ -118,14 +118,17 @@ class Scan:
             for row, record, data, body, own_index, subjects, place, *columns in rows:
                 first, header = row + 1, heading_of(record, data)
                 if header is None:
-                    add(f"The header of record {record.hex()} was changed in the store.")
+                    add(f"The header of record {record.hex()} was modified in the store.")
                     continue
                 is_sound = isinstance(body, bytes) and sha256(body) == header.body.digest
                 if not is_sound and (body is not None or place is not None):
-                    add(f"The body of {header.named(record)} was changed or removed in the store.")
+                    add(f"The body of {header.named(record)} was modified or removed in the store.")
                 columns.append(sorted(subjects.lower().split(",")) if subjects else [])
                 if changed := self._differences(row, record, header, columns):
-                    add(f"The store's index differs from the signed {header.named(record)} in: {changed}.")
+                    add(
+                        f"The store's index does not match the signed {header.named(record)} in these"
+                        f" fields: {changed}."
+                    )
                 if place is not None and since <= header.at < before:
                     self.places = [min([place, *self.places]), max([place, *self.places])]
                 page.append((record, header, place, own_index is not None))

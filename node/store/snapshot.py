@@ -43,7 +43,7 @@ def require_sound(store: Path) -> None:
     with reading(store) as connection:
         findings = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
     if findings != ["ok"]:
-        raise StoreError(f"store {store} is damaged: {'; '.join(findings)}")
+        raise StoreError(f"The store {store} is corrupted: {'; '.join(findings)}")
 
 
 def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) -> list[SignedRecord]:
@@ -64,9 +64,11 @@ def reading(store: Path) -> Generator[sqlite3.Connection, None, None]:
     """A connection that cannot write. Errors of SQLite become `StoreError`, and others stay as they are."""
     with TranslatedErrors(store):
         if not store.is_file():
-            raise StoreError(f"store {store}: there is no such file; a node that has run has one")
+            raise StoreError(
+                f"The store {store} does not exist. A node creates its store the first time it runs."
+            )
     try:
         with closing(sqlite3.connect(f"file:{quote(str(store.absolute()))}?mode=ro", uri=True)) as connection:
             yield connection
     except sqlite3.Error as exc:
-        raise StoreError(f"store {store}: {exc}") from exc
+        raise StoreError(f"Error in the store {store}: {exc}") from exc

@@ -24,4 +24,4 @@ class TranslatedErrors:
         self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
     ) -> None:
         if isinstance(exc, sqlite3.Error | OSError):
-            raise StoreError(f"store {self._path}: {exc}") from exc
+            raise StoreError(f"Error in the store {self._path}: {exc}") from exc

@@ -49,8 +49,8 @@ def require_schema(path: Path, schema: str) -> None:
     """Raise a `StoreError` unless this program reads the schema of a store."""
     if schema not in map(str, range(1, SCHEMA + 1)):
         raise StoreError(
-            f"store {path} has schema {schema}; this program reads 1 to {SCHEMA}. "
-            "Use the version of Comity that wrote it, or a newer one"
+            f"The store {path} uses schema version {schema}, but this version of Comity supports only 1 to"
+            f" {SCHEMA}. Use the version of Comity that wrote the store, or a newer one."
         )
 
 
@@ -153,9 +153,7 @@ def _move_notes(connection: sqlite3.Connection) -> None:
         try:
             rows = _notes_in(connection, name, coalition, value, position)
         except msgspec.DecodeError as exc:
-            raise StoreError(
-                f"the row {name!r} of the table of cursors is damaged in the store: {exc}"
-            ) from exc
+            raise StoreError(f"The row {name!r} in the store's cursors table is corrupted: {exc}") from exc
         for row in rows:
             sql_statements.write(connection, row.table, asdict(row))
     # The name of a peer is a URI, perhaps followed by a number.

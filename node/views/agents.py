@@ -80,8 +80,13 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     fitting = [agent for agent in fitting if agent["member"] == member] or fitting
     if len(fitting) != 1:
         known = first_of([agent["agent"] for agent in fitting or listed]) or "none"
-        who = "several agents are" if fitting else "no agent is"
-        raise Refused("not_found", f"{who} named {name!r:.80}: there are {known}", 404, "comity agent list")
+        who = "More than one agent is" if fitting else "No agent is"
+        raise Refused(
+            "not_found",
+            f"{who} named {name!r:.80}. Choose from: {known}.",
+            404,
+            "To list all agents, run: comity agent list",
+        )
     return fitting[0]
 
 

@@ -11,7 +11,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.inherited_classes import EVERY, classes_given, plain_keys, unpacked
 from comity.node.client.audit_mode_file import EVERYTHING
 from comity.node.client.local_node import REALM as LOCAL_REALM
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.coalition.unclassed_columns import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""
-_SAME_STEP: Final = "the same step reads it"
+_SAME_STEP: Final = "it is an input of the same step"
 _PASSES: Final = frozenset({"execute", "restrict"})
 
 
@@ -167,9 +167,9 @@ def _entry(
     withholds = in_newest and seen.outcome == "restrict" and seen.cause.code != "kept_apart"
     columns = str(seen.cause.parameters.get("columns", "")).replace(",", ", ")
     if not columns and (classes := seen.cause.parameters.get("column_classes")):
-        columns = f"the columns of the class {str(classes).replace(',', ' or ')}"
+        columns = f"the columns with the class {str(classes).replace(',', ' or ')}"
     if advice and withholds and columns and seen.own_store:
-        advice += f". If it is a table in a database, allow NULL in {columns} there first"
+        advice += f". If the asset is a database table, first allow NULL in {columns}"
     return {
         "asset": row.asset,
         "outcome": seen.outcome,
@@ -192,13 +192,13 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
     """The next thing to do about a reason, and the command for it if there is one."""
     if usual_realm(core) == LOCAL_REALM:
         # Its rules are files of the project. Without them it has everything under observation.
-        advice = "write rules for the project, and run it again to see what production would withhold"
+        advice = "write rules for the project, then run it again to see what would be withheld in production"
         return advice, "comity policy template comity --dagster ."
     if seen.hint:
-        return seen.hint, ""
+        return format_clause(seen.hint), ""
     if seen.outcome in _PASSES:
         if any(reason.outcome not in _PASSES for reason in newest[asset]):
-            return "solve first what stops this asset; this restriction then remains", ""
+            return "first resolve whatever blocks this asset; this restriction will still apply afterward", ""
         return _enforcing_advice(core, asset, seen, newest)
     if seen.cause.code == "input_without_lineage":
         return _adopting_advice(core, str(seen.cause.parameters["asset"]), seen)
@@ -207,13 +207,19 @@ def _advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newest) -> tupl
         wanted = str(need.parameters.get("class", ""))
         if not _class_has_holder(core, wanted):
             command = f"comity credential issue --subject SUBJECT --kind person --class {word(wanted)} --public FILE"
-            return f"nobody can approve it yet: issue a credential with the class {wanted}", command
+            return (
+                f"no one can approve it yet, so issue a credential with the authority class {wanted}",
+                command,
+            )
         advice, command = _enforcing_advice(core, asset, seen, newest)
-        return f"each run needs the approval of a holder of {wanted}: tell them, then {advice}", command
+        return (
+            f"each run will need approval from someone with the authority class {wanted}, so notify them and"
+            f" then {advice}"
+        ), command
     term = need or seen.cause
     page = page_for(term.code, *(("need",) if need is not None else ("node", "cause")))
     if page is None:
-        advice = f"change the rule {seen.cause.rule} of the policy, or what the step asks for"
+        advice = f"change the policy rule {seen.cause.rule}, or change what the step requests"
         return advice, "comity coalition show --full"
     commands = completed(page.commands, term.parameters, {"assets": [{"asset": asset}]})
     return page.how, next(iter(commands), "")
@@ -227,12 +233,12 @@ def _enforcing_advice(core: CoalitionCore, asset: str, seen: Seen, newest: Newes
     if first != asset:
         named = named_here(core, first)
         if any(reason.outcome not in _PASSES for reason in newest.get(first, ())):
-            return f"solve first what this report says of {named}: {why}", ""
-        advice = f"enforce {named} first: {why}"
+            return f"first resolve the issues reported for {named}, because {why}", ""
+        advice = f"enforce {named} first, because {why}"
     elif seen.outcome == "execute":
-        advice = "enforce it: no rule is in the way"
+        advice = "enforce it, since no rule blocks it"
     else:
-        advice = "enforce it if that is right; if not, change " + (
+        advice = "enforce it if this outcome is what you want; otherwise, change " + (
             f"the rule {seen.cause.rule}" if seen.cause.rule else "the policy"
         )
     return advice, f"comity observe end {word(named_here(core, first))}"
@@ -259,14 +265,17 @@ def _adopting_advice(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, 
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
     if core.observed().covers(asset):
-        return f"enforce {named} first: {_SAME_STEP}", f"comity observe end {word(named)}"
+        return f"enforce {named} first, because {_SAME_STEP}", f"comity observe end {word(named)}"
     if asset in seen.beside:
         return (
-            f"run it together with {named}, as before: {named} gets lineage when it is materialized again",
+            (
+                f"keep running it together with {named}, which will get lineage the next time it is"
+                " materialized"
+            ),
             "",
         )
     return (
-        f"materialize {named} again, or bring its existing data into lineage",
+        f"materialize {named} again, or adopt its existing data",
         f"comity adopt {word(named)} --file FILE",
     )
 

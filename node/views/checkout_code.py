@@ -88,14 +88,12 @@ def look_at_code(core: CoalitionCore, form: CodeForm) -> list[CodeLook]:
     if form.intent:
         intent = core.holdings.get(id_in_form(form.intent, "intent"), Intent)
         if intent is None:
-            raise Refused("not_found", f"this node holds no intent {form.intent[:16]}", 404)
+            raise Refused("not_found", f"This node has no intent with the ID {form.intent[:16]}.", 404)
         sources = {group.asset: group.source for group in intent.body.classes}
         codes += [Code(core, asset, source, intent) for asset, source in sources.items()]
     chain = chain_now(core, id_in_form(form.credential, "credential")) if form.credential else ""
     if form.credential and core.holdings.edition < Edition.FOURTH:
-        chain = (
-            f"the coalition {core.name} judges by an edition without reviews: run `comity coalition upgrade`"
-        )
+        chain = f"the coalition {core.name} does not support code reviews yet; run `comity coalition upgrade`"
     lacking: dict[bytes, dict[str, list[_Waiting]]] = {}
     return [_look(code, chain, form.claim, lacking, known) for code in codes]
 
@@ -123,19 +121,30 @@ def _look(
         if beyond := {
             realm for realm in realms if realm.startswith("preview/") and realm not in chain.own.realms
         }:
-            note = f"the review will not count for the request in {min(beyond)}: the credential lacks that environment"
+            note = (
+                f"the review will not apply to the request in {min(beyond)}, because the credential does not"
+                " cover that environment"
+            )
         meant = [
             (other, need) for other, need in same if other.intent and other.intent.header.realm not in beyond
         ]
         if meant and not any(other.helps(chain, wanted) for other, wanted in meant):
             asking, need = meant[0]
-            problem = asking.problem(chain) or f"the request waits for {need.message}, and this is not one"
+            problem = (
+                asking.problem(chain)
+                or f"the request is waiting for {need.message}, and this review does not qualify"
+            )
     if waiting and not same and code.intent is None:
         intent, source, _ = waiting[0]
         changes = changes_in(core, lists_kept(core, asset, source), code.lists)
-        how = f"The checkout has {changes_text(changes)}" if changes else "This node does not know its files"
+        how = (
+            f"Differences in your checkout: {changes_text(changes)}"
+            if changes
+            else "This node does not have that request's file list"
+        )
         note = (
-            f"the request {intent.id.hex()[:16]} waits with another code digest, {source.hex()[:16]}. {how}"
+            f"the pending request {intent.id.hex()[:16]} has a different code digest, {source.hex()[:16]}."
+            f" {how}"
         )
     elif not asked and code.source is not None:
         end = f"/{parts_of(asset)[-1]}"
@@ -143,7 +152,10 @@ def _look(
             name for name in known(AssetName.of_id(asset).member) if name.endswith(end) and name != asset
         ]
         if whole := [name for name in whole if lists_kept(core, name, code.source)]:
-            note = f"this node knows this code as that of {min(whole)}. A review of {asset} does not cover that asset"
+            note = (
+                f"this node has this code on record for {min(whole)}, and a review of {asset} does not cover"
+                " that asset"
+            )
     governance = governance_in(core)
     is_covered = governance.governs(asset) and core.holdings.epoch.writer_of(asset) is not None
     return {

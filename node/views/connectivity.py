@@ -69,35 +69,38 @@ class ConnectionView:
         mesh = connectivity_of(self._members - self._away, self.dialable, self.earlier)
         lines = [self._why_apart()] if self._always.apart else []
         if mesh.apart != self._always.apart:
-            lines.append(f"{mesh.pairs()} without {listed(self._away)}, which this node does not reach")
+            lines.append(f"{mesh.pairs()} without {listed(self._away)}, which this node cannot reach")
         if mesh.depends_on not in self.published:
             mesh = MemberConnectivity(mesh.apart)
         elif self._connected:
             lines.append(
-                f"every decision depends on {mesh.depends_on}: the other members meet only through it"
+                f"every decision depends on {mesh.depends_on}, because the other members can connect only"
+                " through it"
             )
         named = {member for pair in mesh.apart if self._own in pair for member in pair}
         missing = self._members - self.dialable - self._connected.keys() - named - {self._own}
         if missing and self._own not in self.dialable and self._connected:
             lines.append(
-                f"no relay connects this node with {listed(missing)}. A node there is down, reaches no relay, or runs"
-                " a version of Comity that knows no relay"
+                f"no relay connects this node to {listed(missing)}. The remote node is down, cannot reach a"
+                " relay, or runs a version of Comity without relay support"
             )
         blocked = (self.published & with_address(self.addresses)) - self.dialable
         lines += [
-            f"{member} has the address {', '.join(self.addresses[member])}, but a connection with it needed a relay."
-            " If that lasts, check its firewall"
+            f"{member} has the address {', '.join(self.addresses[member])}, but it was reachable only"
+            " through a relay. If this persists, check its firewall"
             for member in sorted(blocked)
         ]
         if len(self._members) > 1 and not self.met and self.published:
             if not with_address(self.addresses):
                 lines.append(
-                    f"all addresses are loopback. For members on other machines, one runs `{ADD_ADDRESS}`"
+                    "all addresses are loopback addresses. To connect members on other machines, one member"
+                    f" must run `{ADD_ADDRESS}`"
                 )
             elif self.published == {self._own}:
                 own = ", ".join(self.addresses[self._own])
                 lines.append(
-                    f"no member has dialled this node yet. If their nodes run, check that they can reach {own}"
+                    "no member has connected to this node yet. If their nodes are running, check that they"
+                    f" can reach {own}"
                 )
         return mesh, lines
 
@@ -108,7 +111,10 @@ class ConnectionView:
         """
         core, count = self._core, len(self._members)
         epoch = core.holdings.epoch
-        rule = f"A node votes only after it has met a quorum of {epoch.quorum} members, with itself"
+        rule = (
+            f"A node votes only after it has connected to a quorum of {epoch.quorum} members, including"
+            " itself"
+        )
         missed = Counter(member for pair in self._always.apart for member in pair)
         if lonely := [member for member in missed if count - missed[member] < epoch.quorum]:
             moved = (record.header.at for record in core.holdings.every(Address) if record.member in lonely)
@@ -119,20 +125,21 @@ class ConnectionView:
         connected = 1 + len(self._connected)
         if connected - len(starting) < epoch.quorum <= connected:
             return (
-                f"{listed(starting)} did not vote on the request of {date_of(asked)}, although connected. {rule}."
-                " Ask there which members are missing, with `comity node status`"
+                f"despite being connected, {listed(starting)} did not vote on the request from"
+                f" {date_of(asked)}. {rule}. Run `comity node status` on those nodes to see which members"
+                " they cannot reach"
             )
         return ""
 
     def _why_apart(self) -> str:
-        reason = f"{self._always.pairs()}, because this node knows no working address of them"
+        reason = f"{self._always.pairs()}, because this node has no working address for them"
         if not self.dialable:
-            return f"{reason}. One member has to stop its node, and run `{ADD_ADDRESS}`"
+            return f"{reason}. One member must stop its node and run `{ADD_ADDRESS}`"
         apart = set[str]().union(*self._always.apart)
         needed = self.dialable if self.dialable <= self.earlier else apart & self.earlier
         return (
-            f"{reason}, and the version of Comity at {listed(needed)} knows no relay. Install this version there, or"
-            " give all but one member an address"
+            f"{reason}, and the version of Comity at {listed(needed)} does not support relays. Upgrade it to"
+            " this version, or give an address to every member except one"
         )
 
     def _has_voted(self, member: str, since: int) -> bool:

@@ -32,7 +32,10 @@ def departure(core: CoalitionCore, member: str) -> Departure:
     epoch, coalition = core.holdings.epoch, core.coalition
     if member not in epoch.members:
         raise Refused(
-            "not_found", f"{member} is no member of epoch {epoch.number}", 404, "comity node status"
+            "not_found",
+            f"{member} is not a member of the coalition as of epoch {epoch.number}.",
+            404,
+            "To list the members, run: comity node status",
         )
     namespaces = epoch.members[member].namespaces
     written = {name for namespace in namespaces for name in assets_below(core.store, namespace, coalition)}

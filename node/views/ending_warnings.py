@@ -80,7 +80,7 @@ def _needed_endings(core: CoalitionCore, intent_id: bytes) -> Iterator[Ending]:
     ):
         return
     if not any(other.body.previous == named for other in holdings.every(Credential)):
-        cure = "its holder has a newer credential, so name that one"
+        cure = "its holder has a newer credential, which the step should use instead"
         yield from (replace(last, obstacle=cure) for last in endings_among(core, [ending[named.hex()]]))
 
 
@@ -125,11 +125,14 @@ def _warning(core: CoalitionCore, ending: Ending) -> str:
     where = f" in {core.name}" if core.coalitions.are_several and ending.coalition else ""
     sentence = ending_sentence(ending, core.clock.now())
     if ending.member != core.identity.member:
-        return f"at {ending.member}{where}, {sentence}. Ask that member to run `comity renew` there."
+        return (
+            f"This step depends on a renewal at {ending.member}{where}: {sentence}. Ask that member to run"
+            " `comity renew`."
+        )
     command = renewal_command(ending, Home(core.home) if core.home is not None else None)
     cure = (
-        f"Have the node's operator run `{command}`"
+        f"Ask the node's operator to run `{command}`"
         if command
         else f"Comity cannot renew it: {ending.obstacle}"
     )
-    return f"{sentence}{where}, and this step needs it. {cure}."
+    return f"This step depends on a renewal{where}: {sentence}. {cure}."

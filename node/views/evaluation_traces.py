@@ -115,9 +115,9 @@ def round_of(core: CoalitionCore, named: bytes) -> Round:
     raise not_found(
         named,
         record.header.kind if record is not None and not is_a(record, Intent) else "",
-        "a decision, an intent or a vote",
-        f"no decision, and no vote, is held here under {named.hex()[:16]}",
-        "`comity decision list` and `comity intent list` show what is held",
+        "a decision, an intent, or a vote",
+        f"This node has no decision or vote for the ID {named.hex()[:16]}.",
+        "To see what is available, run `comity decision list` or `comity intent list`.",
     )
 
 
@@ -173,13 +173,16 @@ def working_of(core: CoalitionCore, votes: tuple[bytes, ...]) -> VoteWorking:
     missing = missing_behind(core, first)
     if missing:
         shown["missing"] = [_missing_record(core, i) for i in missing[:MISSING_NAMED_MAX]]
-        shown["problem"] = {"code": "records_missing", "message": f"records that it rests on: {len(missing)}"}
+        shown["problem"] = {
+            "code": "records_missing",
+            "message": (f"required records are missing ({len(missing)})"),
+        }
         return shown
     case = case_behind(core, first)
     if case is None:
         shown["problem"] = {
             "code": "governance_missing",
-            "message": "the epoch, or what was in force under it",
+            "message": "the vote's epoch, or its taxonomy or policies, is missing",
         }
         return shown
     judged = judge(case)

@@ -97,7 +97,7 @@ def _of_endings(core: CoalitionCore) -> Iterator[HealthProblem]:
     yield from (ending_problem(ending, now, home) for ending in due[:ENDINGS_NAMED_MAX])
     if more := len(due[ENDINGS_NAMED_MAX:]):
         command = f"comity renew --check{home_option(home)}"
-        yield _problem(ENDS, f"{more} more things end soon, or have ended", command)
+        yield _problem(ENDS, f"{more} more items have expired or will expire soon", command)
 
 
 def _of_partners(core: CoalitionCore) -> Iterator[HealthProblem]:
@@ -106,27 +106,29 @@ def _of_partners(core: CoalitionCore) -> Iterator[HealthProblem]:
     for member, nodes in nodes_of_members(core.holdings, now).items():
         endings = endings_among(core, nodes.values()) if member != core.identity.member else ()
         for ending in (ending for ending in endings if ending.is_due(now)):
-            text = f"at {member}, {ending_sentence(ending, now)}. Ask that member to run `comity renew` there"
+            text = f"at {member}, {ending_sentence(ending, now)}. Ask that member to run `comity renew`"
             yield _problem(ENDS, text, about=member)
 
 
 def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:
     if not status["quorum_reachable"]:
         yield _problem(
-            "quorum", status["undecidable"] or "nothing can be decided now", _STATUS, is_wrong=True
+            "quorum", status["undecidable"] or "no decisions can be made right now", _STATUS, is_wrong=True
         )
     if not status["governance_complete"]:
-        yield _problem("node", "the rules have not arrived, so your node cannot vote", _STATUS)
+        yield _problem(
+            "node", "your node cannot vote because it has not received the coalition's policies", _STATUS
+        )
     if not status["engine_accepted"]:
         yield _problem("engine", "the coalition does not accept your node's version of Comity", is_wrong=True)
     if not status["votes"]:
-        yield _problem("node", "your node does not vote now", _STATUS)
+        yield _problem("node", "your node is not currently voting", _STATUS)
     for member in status["members"]:
         name = member["member"]
-        if problem := member["problem"] or ("" if member["connected"] else "it cannot be reached"):
+        if problem := member["problem"] or ("" if member["connected"] else "the node is unreachable"):
             yield _problem("peer", f"{name}: {problem}", member["cure"], name)
         if member["misbehaviour"]["count"]:
-            yield _problem("peer", f"{name} has signed contradicting records", _STATUS, name)
+            yield _problem("peer", f"{name} has signed conflicting records", _STATUS, name)
     if log := status.get("log"):
         for row in log["witnesses"]:
             if row["problem"]:
@@ -139,12 +141,15 @@ def _of_members(status: NodeStatus) -> Iterator[HealthProblem]:
 
 def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
     if (begins := core.holdings.epoch.body.started) > core.clock.now() + ASK_PAST_S:
-        text = f"the rules in force begin on {date_of(begins)}, and nothing is decided before. A clock is or was wrong"
+        text = (
+            f"the current policies do not take effect until {date_of(begins)}, so no decisions can be made"
+            " before then. A system clock is or was wrong"
+        )
         yield _problem("clock", text, "date -u", is_wrong=True)
     if core.restored.unconfirmed() is not None:
         yield _problem(
             "restore",
-            "the node was restored from a backup, and nobody has confirmed that",
+            "the node was restored from a backup, and the restore has not been confirmed",
             core.restored.command,
         )
     if core.home is None:
@@ -153,5 +158,5 @@ def _of_machine(core: CoalitionCore) -> Iterator[HealthProblem]:
         place = core.store.path.parent
         free = shutil.disk_usage(place).free
         if free < FREE_BYTES_WARN:
-            text = f"less than {FREE_BYTES_WARN // 1_048_576} MiB are free on the store's disk"
+            text = f"the store's disk has less than {FREE_BYTES_WARN // 1_048_576} MiB free"
             yield _problem("disk", text, f"df {word(place)}", is_wrong=free < FREE_BYTES_MIN)

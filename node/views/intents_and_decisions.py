@@ -98,8 +98,8 @@ def intent(core: CoalitionCore, intent_id: bytes) -> IntentDetails:
             intent_id,
             record.header.kind if record is not None else "",
             "an intent",
-            f"neither this node nor a connected member holds the intent {intent_id.hex()[:16]}",
-            "`comity intent list` shows what this node holds",
+            f"Intent {intent_id.hex()[:16]} was not found on this node or on any connected member's node.",
+            "To see this node's intents, run `comity intent list`.",
         )
     known, pursued = _voting(core, record)
     barriers = why_not_begun(core, record)
@@ -160,7 +160,9 @@ def _explain_unwanted_approvals(core: CoalitionCore, shown: IntentDetails) -> No
     for row in shown["approvals"]:
         if wanted and row["state"] == "counts" and not wanted & classes_held(core, row["classes"]):
             listed = " or ".join(sorted(wanted))
-            row["why"] = f"wanted is somebody who holds {listed}, and not {', '.join(row['classes'])}"
+            row["why"] = (
+                f"the approval must come from the authority class {listed}, not {', '.join(row['classes'])}"
+            )
 
 
 def decisions(core: CoalitionCore, most: int = LISTED_MAX) -> list[DecisionSummary]:
@@ -212,8 +214,9 @@ def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
             decision_id,
             record.header.kind if record is not None else "",
             "a decision or an intent",
-            f"no decision {decision_id.hex()[:16]} is held here",
-            "`comity decision list` shows what this node holds. For the votes of an undecided intent, add --working",
+            f"This node has no decision with the ID {decision_id.hex()[:16]}.",
+            "To see this node's decisions, run `comity decision list`. To see the votes on an undecided"
+            " intent, add --working.",
         )
     body = record.body
     asked = core.holdings.get(body.intent, Intent)
@@ -271,7 +274,7 @@ def record(core: CoalitionCore, record_id: bytes) -> RecordDetails:
     if not stored:
         raise Refused(
             "not_found",
-            f"neither this node nor a connected member holds the record {record_id.hex()[:16]}",
+            f"Record {record_id.hex()[:16]} was not found on this node or on any connected member's node.",
             404,
         )
     signed = stored[0]

@@ -173,22 +173,24 @@ def _report_cause(core: CoalitionCore, version: VersionRecord, row: VersionRepor
     if record is not None and says_out_of_date(record.body):
         named = str(parameters.get("input", ""))
         why = (
-            f"it was made from {_input_named(core, version, named)}" if named else "a list has changed since"
+            f"it was derived from {_input_named(core, version, named)}"
+            if named
+            else "a list used to filter it has changed"
         )
-        return report_term(OUT_OF_DATE, f"reports that it is out of date: {why}")
+        return report_term(OUT_OF_DATE, f"reported that it is out of date: {why}")
     if row["claim"] == ANCESTOR_FAILED:
         source = _input_named(core, version, str(parameters.get("input", "")))
-        text = f"reports that its input was invalidated or tainted later: {source}"
+        text = f"reported that an input was later invalidated or tainted: {source}"
         return report_term("input_marked", text, input=source)
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
         checks = ", ".join(check["code"] for check in row["checks"])
         looked = f" ({checks})" if checks else ""
-        return report_term(code, f"found that it does not verify{looked}", checks=checks)
+        return report_term(code, f"reported that it failed verification{looked}", checks=checks)
     if row["outcome"] != "failed":
-        return report_term(code, f"has said of it: {row['outcome']}")
+        return report_term(code, f"reported it as {row['outcome']}")
     check = str(parameters.get("check", row["claim"]))
-    return report_term(code, f"found that the check {check} fails", check=check)
+    return report_term(code, f"reported that the check {check} failed", check=check)
 
 
 def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) -> str:
@@ -203,9 +205,13 @@ def _input_named(core: CoalitionCore, version: VersionRecord, beginning: str) ->
         crossings = (entry for group in intent.body.classes for entry in group.crossings) if intent else ()
         crossing = next((entry for entry in crossings if short(entry.origin) == beginning), None)
         if inside or crossing is None:
-            return inside or beginning or "something"
+            return inside or beginning or "an unknown input"
         writer = version.member
-        return f"data that {writer} has carried" if crossing.vouched else f"internal data of {writer}"
+        return (
+            f"data that {writer} imported from another coalition"
+            if crossing.vouched
+            else f"internal data from {writer}"
+        )
     body = source.body
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 
@@ -216,11 +222,11 @@ def _message(version: VersionRecord, state: WrongState, stands: StandingVersion 
         case "rolled_back":
             return f"{version.member} rolled it back{instead}"
         case "quarantined":
-            return f"{version.member} has quarantined it, and nobody may use it{instead}"
+            return f"{version.member} quarantined it, so it cannot be used{instead}"
         case "barred":
-            return f"nobody may use it{instead}"
+            return f"it cannot be used{instead}"
         case "marked":
-            return f"it may be used if the rules allow tainted data{instead}"
+            return f"it can be used only if the rules allow tainted data{instead}"
 
 
 def _advice(
@@ -232,15 +238,18 @@ def _advice(
     is_old: bool,
 ) -> str:
     if stands is not None and stands["generation"] > version.body.generation:
-        return "A newer version replaces it. Nothing is left to do."
+        return "A newer version has replaced it. No action is needed."
     if is_for_questions(version.body.asset):
         return f"{asking_again(version.body.asset)}."
     if version.member != core.identity.member:
-        return f"Wait until {version.member} has materialized it again. Then run the steps that read it here."
+        return f"Wait for {version.member} to materialize it again, then rerun your steps that read it."
     if is_old:
-        return "Materialize it again, after those of its inputs that are out of date."
+        return "Rematerialize any out-of-date inputs first, then materialize this asset again."
     if state == "marked":
-        return "Wait until the input has been materialized again. Then run the step again."
+        return "Wait for the input to be materialized again, then rerun the step."
     if state == "barred":
-        return "Correct the error and run the step again. Or ask for the report to be withdrawn."
-    return "Correct the error and run the step again. That writes the next version."
+        return (
+            "Fix the error and rerun the step, or ask the member that reported the problem to withdraw its"
+            " report."
+        )
+    return "Fix the error and rerun the step to create a new version."

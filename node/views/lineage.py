@@ -108,9 +108,12 @@ def lineage(core: CoalitionCore, target: bytes, choose: Choice | None = None) ->
     """
     first = core.holdings.get(target)
     if not is_a(first, Actuation):
-        what = f"no materialization record {target.hex()[:16]} is held here"
+        what = f"This node has no materialization record with the ID {target.hex()[:16]}."
         if first is not None:
-            what = f"{target.hex()[:16]} is of kind {first.header.kind}, and only a version has a lineage"
+            what = (
+                f"{target.hex()[:16]} is a record of kind {first.header.kind}. Only asset versions have"
+                " lineage."
+            )
         raise Refused("not_found", what, 404)
     versions: list[VerifiedRecord[Actuation]] = []
     missing: list[str] = []
@@ -290,7 +293,7 @@ def bundle(core: CoalitionCore, target: bytes) -> bytes:
         Refused: `not_found`, or `lineage_incomplete` if a record is missing that the target depends on.
     """
     if core.holdings.get(target) is None:
-        raise Refused("not_found", f"no record {target.hex()[:16]} is held here", 404)
+        raise Refused("not_found", f"This node has no record with the ID {target.hex()[:16]}.", 404)
     # A proof of two histories is checked with the certificate of the accused node, which the proof does not name.
     accused = [shown.certificate for proof, shown in proofs_of_two_histories(core) if proof.id == target]
     beside = (record.id for record in core.holdings.every(NodeCertificate) if record.body in accused)
@@ -301,5 +304,6 @@ def bundle(core: CoalitionCore, target: bytes) -> bytes:
             "lineage_incomplete",
             str(exc),
             409,
-            "start the nodes that hold the missing records. `comity node status` shows which members are connected",
+            "Start the nodes that have the missing records. To see which members are connected, run `comity"
+            " node status`.",
         ) from exc

@@ -26,8 +26,10 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
     # A record can arrive late with an old time. It was not in the log at the last cosignature.
     times = (cosigned_at, *(leaf.header.at for leaf in store.get(store.leaves(position, position + 1))))
     since = (max(times) or core.clock.started) if witnessed < size else 0
-    rest = f"; the others date from {date_of(since)} or later" if since else ""
-    summary = f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witness is asked'}"
+    rest = f"; the rest were added on or after {date_of(since)}" if since else ""
+    summary = (
+        f"{witnessed} of {size} records are witnessed{rest if witnesses else '; no witnesses are configured'}"
+    )
     others = sorted({certificate.node for certificate in certificates(core)} - {core.identity.node})
     return {
         "origin": log.origin,
@@ -36,7 +38,9 @@ def log_status(core: CoalitionCore) -> LogStatus | None:
         "checkpoint": {"size": newest.size, "at": newest.at} if newest is not None else None,
         "witnessed": witnessed,
         "unwitnessed_since": since,
-        "summary": "it has stopped, because the disk was set back" if core.is_set_back else summary,
+        "summary": "logging has stopped because the disk was reverted to an earlier state"
+        if core.is_set_back
+        else summary,
         "set_back": core.is_set_back,
         "witnesses": [
             # A witness that has cosigned all records is not asked again, so its last problem may be over.

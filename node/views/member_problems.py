@@ -54,7 +54,8 @@ def problem_of(
     twice = next((node for node, report in faults.items() if report.fault is Fault.TWICE), None)
     if twice is not None:
         return MemberProblem(
-            f"two nodes with the identity {twice} take the connection from each other: {member} has to stop one of them"
+            f"two nodes with the identity {twice} keep disconnecting each other. {member} must stop one of"
+            " them"
         )
     if problem_of_certificate := _certificate_problem(core, member):
         return problem_of_certificate
@@ -79,8 +80,8 @@ def undecidable(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -> str:
     """Say why no decision is possible, if the disk was set back or members cannot meet; otherwise return nothing."""
     if core.is_set_back:
         return (
-            "this node's disk was set back, or its store was changed. It signs nothing until it has a new key."
-            f" Stop the node, and run `{core.renewing}`"
+            "this node's disk was reverted to an earlier state, or its store was modified. It will not sign"
+            f" anything until it has a new key. Stop the node and run `{core.renewing}`"
         )
     return ConnectionView(core, seen).undecidable()
 
@@ -94,9 +95,11 @@ def coalitions_out(core: CoalitionCore) -> list[CoalitionOut]:
             continue
         epoch, member = other.holdings.epoch, other.identity.member
         if member not in epoch.members:
-            reason = f"{member} is no member of its epoch {epoch.number}"
+            reason = f"{member} is not a member as of epoch {epoch.number}"
             if coalitions.has_dismissed(other):
-                reason += ". Steps that it covers are refused until you confirm that"
+                reason += (
+                    ". Steps that this coalition governs are refused until you confirm that you have left it"
+                )
             rows.append((other.name, other.coalition.hex(), reason))
         elif (ends := certificate_end(other)) is not None and ends <= other.clock.now():
             rows.append((other.name, other.coalition.hex(), _own_node_problem(other, {}).sentence))
@@ -109,8 +112,8 @@ def _dropped_key_problem(core: CoalitionCore, member: str) -> MemberProblem:
     if not certificates or any(is_rooted(record, core.holdings) for record in certificates):
         return _second_node_problem(core, member)
     return MemberProblem(
-        "its organization has dropped the key that signed the certificate of its node, so its votes do not count. It"
-        " has to renew the certificate, and to restart the node",
+        "the organization removed the key that signed its node's certificate, so its votes are ignored. It"
+        " must renew the certificate and restart its node",
         RENEW,
     )
 
@@ -131,8 +134,9 @@ def _second_node_problem(core: CoalitionCore, member: str) -> MemberProblem:
     kept = min(issued, key=lambda r: (key_id(r.body.key) != voice, r.header.at, r.body.node)).body.node
     extra = next(r for r in in_force if r.body.node != kept)
     return MemberProblem(
-        f"{member} has {len(nodes)} nodes that can vote. They share no votes, so a lying member can get two different"
-        f" votes from it in one round. {member} should stop {extra.body.node} for good, and revoke its certificate",
+        f"{member} has {len(nodes)} nodes that can vote. These nodes do not share their votes, so a"
+        f" dishonest member could obtain two different votes from {member} in one round. {member} should"
+        f" permanently stop {extra.body.node} and revoke its certificate",
         f"comity credential revoke {extra.id.hex()[:16]} --organization-key FILE",
     )
 
@@ -151,32 +155,35 @@ def _own_node_problem(core: CoalitionCore, seen: Mapping[str, PeerConnection]) -
     )
     if ends is not None and ends <= now:
         return MemberProblem(
-            f"the certificate of this node ended on {date_of(ends)}, so its votes do not count", SIGN_AGAIN
+            f"this node's certificate expired on {date_of(ends)}, so its votes are ignored", SIGN_AGAIN
         )
     if certificate is not None and not is_rooted(certificate, core.holdings):
-        dropped = "the organization has dropped the key that signed this node's certificate, so its votes do not count"
+        dropped = (
+            "your organization removed the key that signed this node's certificate, so the node's votes are"
+            " ignored"
+        )
         if any(
             r.body.node == identity.node and is_rooted(r, core.holdings)
             for r in certificates_in_force(core.holdings, now)
         ):
-            return MemberProblem(f"{dropped}: restart the node, which then uses its new certificate")
-        return MemberProblem(f"{dropped}: renew it, and restart the node", RENEW)
+            return MemberProblem(f"{dropped}. Restart the node so that it uses its new certificate")
+        return MemberProblem(f"{dropped}. Renew the certificate and restart the node", RENEW)
     here = seen.get(identity.node)
     if here is not None and here.fault is not None:
         return MemberProblem(
-            f"another node runs with the identity of this one, {identity.node}, perhaps from a copy of its directory."
-            " Stop one of them at once: they contradict each other",
+            f"another node is running with this node's identity, {identity.node}, possibly from a copy of"
+            " the node directory. Stop one of them immediately, because they will sign conflicting records",
         )
     if has_newer and newest is not None and newest.body.key != identity.author.signer.public:
         return MemberProblem(
-            f"the organization has certified a newer key for {identity.node}. If this node directory has the new key,"
-            " restart the node. If the node was restored elsewhere, stop this one for good: the two contradict each"
-            " other"
+            f"your organization has certified a newer key for {identity.node}. If this node directory"
+            " contains the new key, restart the node. If the node was restored on another machine, shut"
+            " this one down permanently, because the two will sign conflicting records"
         )
     if (until := core.choosing.silent_until()) is not None:
         return MemberProblem(
-            "the clock of this node was ahead, so it takes part in no ballot on the next configuration version until "
-            f"{date_of(min(until, LAST_DATE))}"
+            "this node's clock was ahead, so it cannot take part in ballots on the next configuration"
+            f" version (epoch) until {date_of(min(until, LAST_DATE))}"
         )
     return MemberProblem()
 
@@ -188,13 +195,13 @@ def _certificate_problem(core: CoalitionCore, member: str) -> MemberProblem | No
     ended = [r.body.not_after for r in ended_certificates(core.holdings, now) if r.member == member]
     if ended:
         return MemberProblem(
-            f"its certificate, as it is held here, ended on {date_of(max(ended))}. Its organization has to renew it."
-            " Its node then brings the new one here by itself",
+            f"the latest certificate that this node has for the member expired on {date_of(max(ended))}. The"
+            " member must renew it, and its node will then send the new certificate automatically",
             SIGN_AGAIN,
         )
     return MemberProblem(
-        "no certificate of a node of it is in force here: it was revoked, or has not arrived. Join with the newest"
-        f" coalition file of {member}",
+        "this node has no valid certificate for any of the member's nodes. The certificate was revoked or"
+        f" has not been received. Join using the latest coalition file from {member}",
         JOIN,
     )
 
@@ -203,21 +210,20 @@ def _connection_problem(member: str, faults: Mapping[str, PeerFault]) -> MemberP
     for node, peer_fault in sorted(faults.items()):
         if peer_fault.fault is Fault.OTHER_KEY:
             return MemberProblem(
-                f"another node answers at {peer_fault.detail}: its key is not the one in the"
-                f" certificate of {node} that is"
-                " held here. The address is wrong, or the node has new keys. Join with the newest coalition file of"
-                f" {member}",
+                f"the node at {peer_fault.detail} presented a key that does not match the certificate on"
+                f" record for {node}. Either the address is wrong or the node has new keys. Join using the"
+                f" latest coalition file from {member}",
                 JOIN,
             )
         if peer_fault.fault is Fault.TURNED_AWAY:
             return MemberProblem(
-                f"{node} answers, and ends the connection. If another node runs with the identity of this one, stop it."
-                f" Otherwise {member} lacks the certificate of this node, and has to join with the newest coalition"
-                " file of this node",
+                f"{node} responds but then closes the connection. If another node is running with this"
+                f" node's identity, stop it. Otherwise, {member} does not have this node's certificate and"
+                " must join using this node's latest coalition file",
                 JOIN,
             )
         if peer_fault.fault is Fault.UNREACHABLE and peer_fault.detail:
-            return MemberProblem(f"it cannot be reached: {peer_fault.detail}")
+            return MemberProblem(f"the node is unreachable: {peer_fault.detail}")
     return MemberProblem()
 
 
@@ -238,7 +244,7 @@ def proofs_held(core: CoalitionCore) -> dict[str, Misbehaviour]:
         }
         if member in of_logs:
             held[member]["two_histories"] = (
-                f"{of_logs[member][ids[0]]} has signed two histories of its log: its disk was set back, or it"
-                " lies. No vote is discounted for that"
+                f"{of_logs[member][ids[0]]} has signed two conflicting histories of its log. Either its disk"
+                " was reverted to an earlier state or it is dishonest. Its votes are still counted"
             )
     return held

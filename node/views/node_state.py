@@ -264,7 +264,9 @@ def governed_form(core: CoalitionCore) -> GovernedForm:
     """
     fields = governed(core)
     if fields is None:
-        raise Refused("governance_missing", "the taxonomy or policies in force have not arrived yet", 503)
+        raise Refused(
+            "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
+        )
     return GovernedForm(**fields, observed=list(core.observed().patterns))
 
 

@@ -126,8 +126,8 @@ class Filter:
             Refused: `form_invalid`.
         """
         if wanted.outcome and wanted.outcome not in outcomes:
-            message = f"no entry of this list can have the outcome or state {wanted.outcome!r:.80}"
-            raise Refused("form_invalid", message, 422, f"choose one of these: {', '.join(outcomes)}")
+            message = f"{wanted.outcome!r:.80} is not a valid outcome or status for this list."
+            raise Refused("form_invalid", message, 422, f"Choose one of: {', '.join(outcomes)}.")
         try:
             member, domains = core.identity.member, core.coalitions.domains()
             pattern = wanted.asset and whole_pattern(
@@ -135,7 +135,7 @@ class Filter:
             )
             start = Start.read(wanted.before) if wanted.before else None
         except (ConfigError, ValueError) as exc:
-            raise Refused("form_invalid", f"the list cannot be chosen so: {exc}", 422) from exc
+            raise Refused("form_invalid", f"Invalid filter: {exc}", 422) from exc
         return cls(wanted, pattern, start)
 
     def of_assets(self, assets: Iterable[str]) -> bool:

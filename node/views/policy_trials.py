@@ -43,7 +43,7 @@ from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.writing.encoding import Form, decode
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.spelling import column_as_written, with_article
+from comity.protocol.writing.spelling import column_as_written
 from comity.protocol.writing.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
@@ -69,7 +69,7 @@ def drafted(core: CoalitionCore, draft: DraftForm) -> Governance:
         except DecodeError as exc:
             raise Refused("form_invalid", str(exc), 422) from exc
     if not bundles:
-        raise Refused("form_invalid", "draft.policies: a coalition has at least one policy", 422)
+        raise Refused("form_invalid", "`draft.policies` must contain at least one policy.", 422)
     taxonomy = _body(draft.taxonomy, Taxonomy)[1] if draft.taxonomy else current.taxonomy
     return replace(current, taxonomy=taxonomy, bundles=tuple(bundles))
 
@@ -79,9 +79,7 @@ def _body(text: str, form: type[F]) -> tuple[bytes, F]:
         data = base64.b64decode(text, validate=True)
         return data, decode(data, form, BODY_BYTES_MAX)
     except (ValueError, DecodeError) as exc:
-        raise Refused(
-            "form_invalid", f"not the body of {with_article(form.__name__.lower())}: {exc}", 422
-        ) from exc
+        raise Refused("form_invalid", f"Invalid {form.__name__.lower()} body: {exc}", 422) from exc
 
 
 def core_under(core: CoalitionCore, draft: DraftForm) -> CoalitionCore:
@@ -132,7 +130,7 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
         except ValueError:
             before = None
         if kind not in _KINDS or (place and before is None):
-            raise Refused("form_invalid", "before: this is not the `next` of a page", 422)
+            raise Refused("form_invalid", "`before` must be the `next` value from a previous page.", 422)
     decisions = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=PAGE_DECISIONS)
     kept = [record for record in decisions if record.header.at >= form.since]
     if len(kept) == PAGE_DECISIONS:
@@ -146,15 +144,17 @@ def _try_decision(
     """The outputs that the draft in `supposed` would decide otherwise, or why the decision cannot be judged."""
     decision, named = core.holdings.get(record.id), record.id.hex()
     if not is_decision(decision):
-        return UnjudgedDecision(named, "records_missing", "the decision does not verify any more")
+        return UnjudgedDecision(named, "records_missing", "the decision no longer passes verification")
     vote = _own_or_first_vote(core, decision.body.votes)
     if vote is None or missing_behind(core, vote):
         return UnjudgedDecision(
-            named, "records_missing", "records that its votes rested on are not held here"
+            named, "records_missing", "this node is missing records that the votes were based on"
         )
     case, draft = case_behind(core, vote), supposed.holdings.governance()
     if case is None or draft is None:
-        return UnjudgedDecision(named, "governance_missing", "the epoch of its time is not held here")
+        return UnjudgedDecision(
+            named, "governance_missing", "this node does not have the epoch in which the decision was made"
+        )
     then = replace(case.governance, taxonomy=draft.taxonomy, bundles=draft.bundles)
     asked_then = case.intent.body.classes
     case = _asked_under(case, then)

@@ -24,11 +24,11 @@ def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[
         return {}
     lines = body.sql.strip().replace("\r\n", "\n").split("\n")
     return {
-        "Question": [f"{question.member} asks {words.row(body.sites)} about {words.name(body.table)}."],
+        "Question": [f"{question.member} is querying {words.name(body.table)} at {words.row(body.sites)}."],
         # A fact with more lines would be cut.
         "SQL": list(map(words.name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
-        "Least group": [
-            f"A figure leaves only if at least {offer.body.least_group:,} persons are behind it."
+        "Minimum group size": [
+            f"An aggregate is sent only if it is based on at least {offer.body.least_group:,} people."
             for offer in core.holdings.get_all([offer_named(code.revision)], Offer)
         ],
     }

@@ -133,8 +133,8 @@ def copies_lacking(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> l
         if not unmet and not is_copied(core, version, to):
             causes[has_copy].append(copy_due(asset, is_result=bool(request.results)))
     states = {
-        False: "is written, and some or all partners get no copy of it",
-        True: "was copied, and some or all partners get no further copy or key of it",
+        False: "was written, but it was not copied to some or all partners",
+        True: "was copied, but further copies and keys are blocked for some or all partners",
     }
     return [
         {

@@ -29,15 +29,17 @@ def code_lines(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]
 
 def _author_lines(code: AssetCode) -> Iterator[str]:
     authors = words.row(map(words.subject, code["authors"]))
-    by_agent = " Rules treat the code as written by an AI agent." if code["by_agent"] else ""
-    yield (f"Written by {authors}." if authors else "Your node knows no author.") + by_agent
+    by_agent = " The rules treat this code as written by an AI agent." if code["by_agent"] else ""
+    yield (f"Written by {authors}." if authors else "Your node has no record of the author.") + by_agent
     reviews = [row for row in code["statements"] if (row["claim"], row["state"]) == (REVIEWED, "counts")]
     for review in reviews:
         who, day = words.subject(review["by"]), _day(review["at"])
-        by_ci = f"The pipeline {who} reported on {day} that its forge has recorded a review."
+        by_ci = (
+            f"On {day}, the pipeline {who} reported that a review was recorded on its Git hosting service."
+        )
         yield f"Reviewed by {who} on {day}." if review["kind"] == "person" else by_ci
     if not reviews:
-        yield "Your node knows no review that counts for this code."
+        yield "Your node has no record of a valid review for this code."
 
 
 def _day(seconds: int) -> str:
@@ -60,8 +62,8 @@ def changes(
             if not why_not_counted(core, approval, old, max(approval.header.at, old.header.at)):
                 return _difference_lines(core, governance, old, approval, intent, read)
     if len(earlier) == EARLIER_MAX:
-        return [f"None of the last {EARLIER_MAX} requests for {words.assets([asset])} has an approval."]
-    return [f"This is the first: your node knows no earlier valid approval for {words.assets([asset])}."]
+        return [f"None of the last {EARLIER_MAX} requests for {words.assets([asset])} were approved."]
+    return [f"Your node has no record of an earlier valid approval for {words.assets([asset])}."]
 
 
 def _difference_lines(
@@ -80,8 +82,8 @@ def _difference_lines(
             [name for name in side[what] if name not in other[what]] for side, other in ((b, a), (a, b))
         )
         return [
-            f"{when}: it {what} {describe(some)}."
-            for when, some in (("New", new), ("No longer", gone))
+            f"The request {when} {what} {describe(some)}."
+            for when, some in (("now", new), ("no longer", gone))
             if some
         ]
 
@@ -89,20 +91,23 @@ def _difference_lines(
         return words.columns(entry.partition(" ")[2] for entry in entries)
 
     def other(what: str) -> list[str]:
-        return [f"It has other {what}."] if a[what] != b[what] else []
+        return [f"The {what} are different."] if a[what] != b[what] else []
 
     differences = {
         "code": _code_changed(core, was, now),
         "output names": (differ("writes", words.assets) or other("partitions"))
-        + differ("has an effect outside for", words.assets),
-        "columns": differ("asks for the columns", columns) + differ("names no columns for", words.assets),
-        "purpose": [f"The purpose was {words.name(was.purpose)}."] if was.purpose != now.purpose else [],
+        + differ("has an external effect for", words.assets),
+        "columns": differ("requests the columns", columns)
+        + differ("omits the column list for", words.assets),
+        "purpose": [f"The purpose was previously {words.name(was.purpose)}."]
+        if was.purpose != now.purpose
+        else [],
         "inputs": differ("reads", words.assets) + differ("reads the columns", columns)
         or other("input versions"),
-        "requester": [f"The requester was {words.subject(was.requester)}."]
+        "requester": [f"The requester was previously {words.subject(was.requester)}."]
         if was.requester != now.requester
         else [],
-        "coalition's rules": ["The coalition's rules have changed."]
+        "coalition rules": ["The coalition's rules have changed."]
         if then.epoch.body.policies != governance.epoch.body.policies
         else [],
     }
@@ -120,9 +125,9 @@ def _aspects(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]]
     aspects = {
         "writes": (group.asset for group in groups),
         "partitions": (f"{group.asset} {item.partition}" for group in groups for item in group.items),
-        "has an effect outside for": (group.asset for group in groups if group.external_effect),
-        "asks for the columns": (f"{group.asset} {name}" for group in groups for name in group.columns),
-        "names no columns for": (group.asset for group in groups if not group.columns),
+        "has an external effect for": (group.asset for group in groups if group.external_effect),
+        "requests the columns": (f"{group.asset} {name}" for group in groups for name in group.columns),
+        "omits the column list for": (group.asset for group in groups if not group.columns),
         "reads": (data.asset for data in read if data.asset),
         "reads the columns": (f"{data.asset} {name}" for data in read for name, _ in data.columns if name),
         "input versions": map(
@@ -145,5 +150,5 @@ def _code_changed(core: CoalitionCore, was: Intent, now: Intent) -> list[str]:
     files = words.row(words.name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"]))
     has_more = len(known) < len(diffs) or any(diff["more"] for diff in known)
     if files:
-        return [f"The code has changed in {files}{', and in further files' if has_more else ''}."]
-    return ["The code has changed. Your node cannot compare the files."] if diffs else []
+        return [f"The code has changed in {files}{', and in other files' if has_more else ''}."]
+    return ["The code has changed, but your node cannot compare the files."] if diffs else []

@@ -24,9 +24,12 @@ from comity.protocol.writing.verified import VerifiedRecord
 
 LISTED_MAX: Final = 200
 """Columns of one class that are named for an output which can have no others."""
-_ONLY_THESE: Final = "Its table can have only these columns."
-_NO_TABLE: Final = "Comity stores no column of it. The step may send its inputs, if each is a closed export."
-_ANY: Final = "The request names no columns, so the step can add further columns of any name."
+_ONLY_THESE: Final = "The table can contain only these columns."
+_NO_TABLE: Final = (
+    "Comity does not store any columns for this asset. The step may send out its inputs if they are all"
+    " closed exports."
+)
+_ANY: Final = "The request does not declare any columns, so the step can add columns with any name."
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,21 +143,23 @@ def described(batches: Sequence[Data], unknown: str = "") -> Iterator[str]:
     for batch in batches:
         of_asset[batch.asset].append(batch)
     for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [batches]:
-        unnamed = ["Data whose name your node does not know" for data in some if not data.asset]
+        unnamed = ["Data whose name is unknown to your node" for data in some if not data.asset]
         named = words.row([words.assets(data.asset for data in some if data.asset), *unnamed])
         owners = words.row(sorted({owner for data in some for owner in data.owners}))
         classes = words.row(map(words.name, sorted({name for data in some for name in data.classes})))
-        yield f"{named}: {classes or 'unclassed'} data of {owners or 'unknown owners'}."
+        yield f"{named}: {classes or 'unclassified'} data owned by {owners or 'unknown members'}."
         alike = defaultdict[tuple[bool, str], list[Data]](list)
         for data in sorted(some, key=lambda data: not data.is_known):
             alike[data.is_known, data.limit if data.is_known else data.limit or unknown].append(data)
         for (is_known, line), part in alike.items():
             which = (
-                f"For {words.assets(e.asset for e in part if e.asset) or 'some'}: " if len(alike) > 1 else ""
+                f"For {words.assets(e.asset for e in part if e.asset) or 'some of the data'}: "
+                if len(alike) > 1
+                else ""
             )
             if line:
                 yield which + line
-            yield from _columns(part, "" if is_known else " that it may have")
+            yield from _columns(part, "" if is_known else " that may be present")
 
 
 def _columns(some: Sequence[Data], perhaps: str) -> Iterator[str]:
@@ -170,9 +175,12 @@ def _columns(some: Sequence[Data], perhaps: str) -> Iterator[str]:
             of_class[name] += [column] if column else []
             replaced[column] = replaced.get(column, True) and column in data.replaced
     for name in sorted(of_class, key=lambda name: (not name, name)):
-        others = "Columns without a class" if len(of_class) > 1 else "Columns"
-        marked = (words.columns([c]) + (" (replaced)" if replaced[c] else "") for c in of_class[name])
+        others = "Unclassified columns" if len(of_class) > 1 else "Columns"
+        marked = (words.columns([c]) + (" (masked)" if replaced[c] else "") for c in of_class[name])
         shown = words.row(marked, most)
-        yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."
+        yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'names unknown'}."
     if guessed := [column for column in guessed if not replaced[column]]:
-        yield f"These columns have no class, but their names look personal: {words.columns(guessed)}."
+        yield (
+            "These columns are unclassified, but their names suggest personal data:"
+            f" {words.columns(guessed)}."
+        )

@@ -40,7 +40,7 @@ from comity.protocol.writing.verified import VerifiedRecord, is_a
 FORESEEN_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
 _PREVIEW: Final = "preview/"
-_EXTRACTS: Final = "No table is changed. The agent's SQL runs on temporary extracts of these tables."
+_EXTRACTS: Final = "No tables are modified. The agent's SQL runs on temporary extracts of these tables."
 _KINDS: Final = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}
 
 
@@ -71,30 +71,41 @@ def request_facts(core: CoalitionCore, intent_id: bytes) -> list[RequestFact]:
         words.name(other.name) for other, some in others.items() if not some or None in some.values()
     )
     realm = intent.header.realm
-    preview = f" It is the preview {words.name(realm.removeprefix(_PREVIEW))}, which production never uses."
+    preview = (
+        f" This request is for the preview {words.name(realm.removeprefix(_PREVIEW))}, whose outputs are"
+        " never used in production."
+    )
     facts = {
         **question_facts(core, intent),
-        "Who asks": [_requester(core, intent)],
+        "Requester": [_requester(core, intent)],
         "Purpose": [words.name(intent.body.purpose) + (f".{preview}" if realm.startswith(_PREVIEW) else "")],
         "Data read": [*described(read, "Your node has no record of its columns.")]
-        or ["The request names no data."],
+        or ["The request does not list any inputs."],
         "Data written": _extract_lines(intent.body)
         + [line for some in written.values() for line in described(some)],
-        "Withheld or replaced": words.by_asset(limits)
+        "Withheld or masked": words.by_asset(limits)
         + ([f"The rules of the coalition {beside} may withhold more."] if beside else []),
-        "Who gets it": [
+        "Recipients": [
             *words.by_asset(readers),
-            f"Comity does not know who can read the storage of {intent.member}, or what else the code sends out.",
+            (
+                f"Comity cannot tell who has access to the storage at {intent.member} or what else the code"
+                " sends out."
+            ),
         ],
         "Code": code_lines(core, intent),
-        "Since the last approval": changes(core, governance, intent, read),
+        "Changes since the last approval": changes(core, governance, intent, read),
     }
     return [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()]
 
 
 def _extract_lines(intent: Intent) -> list[str]:
     if offered := words.assets(group.asset for group in intent.classes if group.media_type == EXTRACT_TYPE):
-        return [f"The request is to read the offered table {offered} for questions, and not to change it."]
+        return [
+            (
+                f"This request only reads the offered table {offered} to answer pooled queries. It does not"
+                " modify the table."
+            )
+        ]
     return [_EXTRACTS] if all(source_of(group.asset) for group in intent.classes) else []
 
 
@@ -168,16 +179,19 @@ def _judged_with_needs_met(core: CoalitionCore, vote_id: bytes) -> tuple[ClassJu
 def _duties(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
     """The duties of the step for one output. Only records of the result say whether it has met them."""
     if not permits:
-        unknown = "Your node cannot tell, because it foresees no permit yet, even with all approvals."
-        return [unknown if is_waiting else "Your node knows no permit to make it."]
+        unknown = (
+            "Your node cannot determine this yet, because it does not expect the request to be permitted"
+            " even with all approvals."
+        )
+        return [unknown if is_waiting else "Your node has no record of a permit for this output."]
     terms = (term for permit in permits for term in permit.claim.obligations)
     duties = [obligation_form(term).message or words.name(term.code) for term in terms]
     if any(permit.group.listed and permit.group.columns for permit in permits):
-        duties.insert(0, "leave out each column that the export's list does not have")
+        duties.insert(0, "drop every column that is not on the export's allowlist")
     if withheld:
-        duties.insert(0, f"leave out {words.columns(withheld)}")
-    must, nothing = ("would have to", "Nothing would be") if is_waiting else ("has to", "Nothing has to be")
-    return [f"The step {must} {duty}." for duty in duties] or [f"{nothing} withheld or replaced."]
+        duties.insert(0, f"drop {words.columns(withheld)}")
+    must, nothing = ("would have to", "Nothing would be") if is_waiting else ("must", "Nothing needs to be")
+    return [f"The step {must} {duty}." for duty in duties] or [f"{nothing} withheld or masked."]
 
 
 def _reader_lines(
@@ -190,14 +204,17 @@ def _reader_lines(
     """The holders of one output, and the members that may get copies. The writer's node asks all its coalitions."""
     writer = intent.member
     if group.external_effect:
-        yield "It has an effect outside, such as a sent message, which nobody can undo. No record names the recipients."
+        yield (
+            "The step has an external effect that cannot be undone, such as sending a message. Its"
+            " recipients are not recorded."
+        )
     if source_of(group.asset):
-        yield f"{words.subject(intent.body.requester)} can query it, and can pass the answers on."
+        yield f"{words.subject(intent.body.requester)} can query the data and pass the results on."
         return
     if intent.header.realm == f"{_PREVIEW}dry_run":
-        yield "Nobody: the result is checked and then deleted."
+        yield "No one. The result is checked and then deleted."
         return
-    yield f"{writer} stores it."
+    yield f"{writer} stores the output."
     beside = [other.holdings.governance() for other in core.coalitions.present() if other is not core]
     others = [
         e for e in beside if writer == core.identity.member and e is not None and e.governs(group.asset)
@@ -215,13 +232,13 @@ def _reader_lines(
         if not any(release.withheld for release in releases):
             roles = words.row(words.name(name) for release in releases for name in release.approvals)
             is_each = any(release.each_version for release in releases)
-            what = f"of each version by a person of {writer}" if is_each else "of the copies"
-            needs = f", with a separate approval {what} in the role {roles}" if roles else ""
+            what = f"of each version by a person at {writer}" if is_each else "of the copies"
+            needs = f", subject to separate approval {what} (authority class {roles})" if roles else ""
             after.setdefault(needs, []).append(member)
     for needs, members in after.items():
-        yield f"The rules let {words.row(members)} get a copy{needs}."
+        yield f"The rules allow {words.row(members)} to receive a copy{needs}."
     if partners and not after:
-        yield "The rules let no other member get a copy."
+        yield "The rules do not allow any other member to receive a copy."
     owners = [owner for owner in state.owners if owner != writer]
     if after and owners and any(policy.releases for policies, _ in ruled for policy in policies):
-        yield f"Other owners have to agree to copies: {words.row(owners)}."
+        yield f"Copies also require consent from these other owners: {words.row(owners)}."

@@ -24,11 +24,12 @@ def name(text: str) -> str:
 
 
 def row(items: Iterable[str], most: int = NAMED_MAX) -> str:
-    """Things in a row, each once: `a, b and c`, or the first ones and the number of the others."""
+    """Things in a row, each once: `a, b, and c`, or the first ones and the number of the others."""
     shown = list(dict.fromkeys(filter(None, items)))
     if len(shown) > most + 1:
         shown[most:] = [f"{len(shown) - most} more"]
-    return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
+    last_separator = ", and " if shown[2:] else " and "
+    return last_separator.join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
 
 
 def columns(spelled: Iterable[str]) -> str:
@@ -43,7 +44,7 @@ def assets(ids: Iterable[str]) -> str:
 def subject(spiffe: str) -> str:
     """A SPIFFE id. A review can name any text as an author, and such a text stays a name."""
     match = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
-    return f"{name(match[2])} of {match[1]}" if match else name(spiffe)
+    return f"{name(match[2])} at {match[1]}" if match else name(spiffe)
 
 
 def by_asset(asset_lines: Sequence[tuple[str, Iterable[str]]]) -> list[str]:

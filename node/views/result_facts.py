@@ -49,7 +49,7 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
     rows = f"{body.content.rows:,} rows, " if body.content.columns else ""
     written = [data_of(governance, body.asset, state, body.content.columns)] if state else []
     read = data_read(core, governance, intent) if intent else []
-    unknown = "No record names the columns."
+    unknown = "The columns are not recorded."
     content = PADDED.get(body.content.media_type, f"{rows}{body.content.size:,} bytes")
     question = question_facts(core, intent) if intent else {}
     facts = {
@@ -59,17 +59,17 @@ def result_details(core: CoalitionCore, name: str) -> ResultDetails:
             *_newer_version_lines(core, version),
             *_unsalted_lines(core, version),
         ],
-        "Who gets it": [_recipient_line(core, result) for result in results],
+        "Recipients": [_recipient_line(core, result) for result in results],
         "Purpose": [words.name(state.purpose)] if state else [],
-        "Data in it": [*described(written, unknown)],
-        "Withheld or replaced": [*dict.fromkeys(_duty_lines(core, version, read))]
-        or ["No rule asked for anything to be withheld or replaced."],
+        "Contents": [*described(written, unknown)],
+        "Withheld or masked": [*dict.fromkeys(_duty_lines(core, version, read))]
+        or ["No rule required anything to be withheld or masked."],
         "Data read": [*described(read, unknown)],
         "Code": code_lines(core, intent) if intent else [],
     }
     if question:
         # The site's rules apply to the extract, and the only code is the question.
-        del facts["Withheld or replaced"], facts["Code"]
+        del facts["Withheld or masked"], facts["Code"]
     if is_answer(body.asset):
         # An offered file has no version that could be described.
         known = [data for data in read if data.asset]
@@ -89,22 +89,25 @@ def _newer_version_lines(core: CoalitionCore, version: VersionRecord) -> Iterato
     )
     newest = next((result.made.body.generation for result in results if result.state == "waiting"), 0)
     if newest > version.body.generation:
-        yield f"A newer version waits: version {newest}."
+        yield f"Version {newest} is newer and is also awaiting approval."
 
 
 def _unsalted_lines(core: CoalitionCore, version: VersionRecord) -> Iterator[str]:
     if version.body.content.salted:
         return
-    yield "Its digest is not salted: every member can confirm a guess at its content, also if you decline."
+    yield (
+        "The digest is not salted, so any member can use it to confirm a guess about the content, even if"
+        " you decline."
+    )
     if core.holdings.edition < Edition.FIFTH:
-        yield f"New versions get a salt after an upgrade, {upgrade_hint(core.name)}"
+        yield f"To salt the digests of new versions, upgrade {upgrade_hint(core.name)}"
 
 
 def _everybody(core: CoalitionCore, version: VersionRecord) -> str:
     """The readers of a shared location. A member that joins later can read it, too."""
     members = {member for holder, _ in with_twins(core, version) for member in holder.holdings.epoch.members}
     others = words.row(sorted(members - {core.identity.member}))
-    return f"other member (now {others or 'none'})"
+    return f"other member (currently {others or 'none'})"
 
 
 def _state_shown(core: CoalitionCore, result: Result) -> str:
@@ -116,15 +119,15 @@ def _state_shown(core: CoalitionCore, result: Result) -> str:
 
 def _recipient_line(core: CoalitionCore, result: Result) -> str:
     who = f"Every {_everybody(core, result.made)}" if result.to == EVERYBODY else result.to
-    missing = [f"an approval in the role {words.name(role)}" for role in result.lacks.approvals]
-    missing += (f"the agreement of {owner}" for owner in result.lacks.owners)
+    missing = [f"approval from the authority class {words.name(role)}" for role in result.lacks.approvals]
+    missing += (f"consent from {owner}" for owner in result.lacks.owners)
     if result.state == "waiting" and not missing:
-        return f"{who} gets no copy yet: {'; '.join(cause.message for cause in result.causes)}."
+        return f"{who} cannot receive a copy yet: {'; '.join(cause.message for cause in result.causes)}."
     return {
-        "waiting": f"{who} gets a copy after {words.row(missing)}.",
-        "approved": f"{who} gets a copy: it is approved.",
-        "copied": f"{who} gets the copy: it was released, and nobody can take it back.",
-    }.get(_state_shown(core, result), f"{who} gets no copy: {result.reason}.")
+        "waiting": f"{who} will receive a copy after {words.row(missing)}.",
+        "approved": f"{who} will receive a copy, which has been approved.",
+        "copied": f"{who} has been given access to the copy. A released copy cannot be recalled.",
+    }.get(_state_shown(core, result), f"{who} will not receive a copy: {result.reason}.")
 
 
 def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data]) -> Iterator[str]:
@@ -137,17 +140,17 @@ def _duty_lines(core: CoalitionCore, version: VersionRecord, read: Sequence[Data
         # A permit also withholds columns that the step's table did not have.
         withheld = list(dict.fromkeys(column_as_written(name) for body in counted for name in body.withheld))
     if withheld:
-        yield f"The step had to leave out {words.columns(withheld)}."
+        yield f"The step was required to drop {words.columns(withheld)}."
     if any(permit.group.listed and permit.group.columns for _, permit in permits):
-        yield "The step had to leave out each column that the export's list does not have."
+        yield "The step was required to drop every column that is not on the export's allowlist."
     terms = [term for _, twin in records if (state := twin.header.governance) for term in state.restrictions]
     for term in terms:
         step = "The step" if term in own else "An earlier step"
-        yield f"{step} had to {obligation_form(term).message or term.code}."
+        yield f"{step} was required to {obligation_form(term).message or term.code}."
     if any(term.code in ("min_count", "min_group_rows") for term in terms):
         yield (
-            "Look for totals, in this result and in earlier copies: a total minus the figures shown can reveal a small"
-            " count that was left out. Comity does not check that."
+            "Check this result and earlier copies for totals. Subtracting the values shown from a total can"
+            " reveal a small count that was suppressed, and Comity does not check for this."
         )
 
 

@@ -45,8 +45,9 @@ READS_TERMS_SINCE: Final = (0, 6)
 
 def relay_words(member: str, relay: str) -> str:
     return (
-        f"{member} is reachable only through the node of {relay}, which has not agreed to pass tables on. Its operator"
-        " can set `relay_tables = true` in node.toml, and restart it. Or one of you opens a port"
+        f"{member} is reachable only through the node at {relay}, which has not enabled relaying of tables."
+        " Its operator can set `relay_tables = true` in node.toml and restart the node. Alternatively, you"
+        f" or {member} can open a port"
     )
 
 
@@ -73,7 +74,7 @@ def state_of(
         columns = tuple(name for name in closed[0] if all(name in listed for listed in closed))
     has_file = newest is not None and files.path_of(newest.body).exists()
     missing = [
-        f"the rules of {other.name} list no columns for it. Run its step once, and then"
+        f"the policy of {other.name} has no column allowlist for this asset. Run its step once, then run"
         f" `{REVIEW} --coalition {word(other.name)}`"
         for other, listed in lists.items()
         if listed == ()
@@ -81,11 +82,13 @@ def state_of(
     if newest is not None and not has_file:
         missing += _why_no_file(newest, share.since)
     if core.observed().covers(asset):
-        missing.append("it is in audit mode, so its versions get no record: see `comity audit-mode`")
+        missing.append(
+            "the asset is in audit mode, so its versions are not recorded. See `comity audit-mode`"
+        )
     if core not in lists:
         missing.append(f"the policy of {core.name} no longer covers {named_here(core, asset)}")
     if core.restored.unconfirmed() is not None:
-        missing.append(term_of(restore_refusal(core, "the share may have been stopped since")).message)
+        missing.append(term_of(restore_refusal(core, "the share may have been stopped since then")).message)
     return ShareState(
         asset,
         core.name,
@@ -107,8 +110,8 @@ def _check_release(core: CoalitionCore, member: str, share: Share) -> Iterator[s
     oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
     if oldest is None:
         yield (
-            f"{member} has not reported its release since this node started. It needs Comity 0.5.0 to fetch a"
-            " share, and 0.6.0 to enforce a recipient list."
+            f"{member} has not reported its Comity version since this node started. It needs at least Comity"
+            " 0.5.0 to fetch a share and 0.6.0 to enforce a recipient list."
         )
     elif oldest < FETCHES_SINCE:
         yield f"{member} runs Comity 0.4.0 or earlier, which cannot fetch a share. Ask it to upgrade."
@@ -134,7 +137,10 @@ def _why_no_file(version: VersionRecord, since: int) -> list[str]:
         return [file_missing(version.body).message]
     if content.media_type.endswith(OLDER_ROWS) or not content.columns:
         return [
-            f"its last version may not be a table that its step has returned as a whole. If so, {RETURN_A_TABLE}"
+            (
+                "the latest version may not be a complete table returned by its step. In that case,"
+                f" {RETURN_A_TABLE}"
+            )
         ]
     return []
 

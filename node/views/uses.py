@@ -68,7 +68,8 @@ if TYPE_CHECKING:
     )
 
 _OF_OTHERS: Final = (
-    "Copies of other members' versions may be missing in this list. Their writers know all of them."
+    "This list may not include all copies of other members' versions. Only the member that wrote a version"
+    " has the complete list."
 )
 LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
@@ -129,7 +130,7 @@ def _find_subject(core: CoalitionCore, name: str) -> Generator[None, None, _UseS
     record = core.holdings.get(target)
     if record is None or not isinstance(record.body, Actuation):
         kind = record.header.kind if record is not None else ""
-        missing = f"this node holds no record with the id {target.hex()}"
+        missing = f"This node has no record with the ID {target.hex()}."
         raise not_found(target, kind, "an asset or a version", missing, "")
     return _UseSubject(record.body.asset, record.body.partition, frozenset({target}))
 
@@ -432,21 +433,22 @@ class _UsesCollector:
         """Sentences about uses that no record here tells of."""
         if self._unbound:
             yield (
-                f"The records of {self._unbound} of {len(self._versions)} versions name no content. Steps named these"
-                " as inputs, and nobody can check what the steps read."
+                f"The records of {self._unbound} of {len(self._versions)} versions have no content hash."
+                " Steps listed these versions as inputs, but the data they actually read cannot be"
+                " verified."
             )
         removed = max((at for intent, at in self._unasked.items() if intent not in self._requests), default=0)
         if removed >= max(1, self._period.since):
             yield (
-                f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that"
-                " wrote nothing are not listed."
+                f"Requests up to {date_of(removed)} were removed by `comity node prune`, so steps from that"
+                " period that wrote no output are not listed."
             )
         writer = self._core.holdings.epoch.writer_of(self._subject.asset)
         if self.keys.listed() and writer != self._core.identity.member:
-            yield "Only the writer's node knows everybody who got a key."
+            yield "Only the writer's node has the complete list of who received a key."
         partners = sorted({_partner(row["to"]) for row in copies})
         if partners:
-            yield f"Partners can also use their copies outside of governed steps: {first_of(partners)}."
+            yield f"These partners can also use their copies outside of governed steps: {first_of(partners)}."
 
 
 def _partner(member: str) -> str:
@@ -636,8 +638,8 @@ def _copies_note(rows: Iterable[MadeFrom]) -> Iterator[str]:
     partners = sorted({_partner(member) for row in rows for member in row["copied_to"]})
     if partners:
         yield (
-            f"Partners got copies: {first_of(partners)}. Assets that they made from them are listed if their records"
-            " have reached this node."
+            f"These partners received copies: {first_of(partners)}. Assets derived from those copies are"
+            " listed only if this node has received their records."
         )
 
 
@@ -648,8 +650,8 @@ def _crossing_note(core: CoalitionCore) -> Iterator[str]:
     others -= {other.coalition for other in core.coalitions}
     if names := sorted(short(coalition) for coalition in others if coalition is not None):
         yield (
-            f"You have agreed that data cross into other coalitions: {first_of(names)}. Uses, results and copies"
-            " there are known only to their members."
+            f"You consented to transferring data to other coalitions: {first_of(names)}. Only their members"
+            " can see the uses, results, and copies in those coalitions."
         )
 
 
@@ -669,14 +671,23 @@ def _unrecorded_use_notes(core: CoalitionCore, asset: str, period: Period) -> It
     readers = [named_here(core, reader) for reader in _audit_readers(core, asset, period)]
     until = max((row.updated for row in core.store.observations("")), default=0)
     if _is_offered_file(core, asset):
-        yield f"Answers from the file that is offered as {name} are left out. At the site, `comity offer` lists them."
+        yield (
+            f"Pooled query responses computed from the file offered as {name} are not included. To list"
+            " them, run `comity offer` at the site."
+        )
     if readers:
-        yield f"Steps in audit mode read {name} and wrote {first_of(readers)}. No record says who ran them."
+        yield (
+            f"Steps in audit mode read {name} and wrote {first_of(readers)}. There is no record of who ran"
+            " them."
+        )
     elif observed.covers(asset):
-        yield f"{name} is in audit mode. No record says who read it."
+        yield f"{name} is in audit mode, so there is no record of who read it."
     elif observed.patterns:
-        yield f"Steps that write only assets in audit mode leave no record: {observed.words()}."
+        yield f"Steps are not recorded if they write only assets that are in audit mode: {observed.words()}."
     elif until >= max(1, period.since):
-        yield f"Assets were in audit mode until {date_of(until)}. Steps that wrote only such assets left no record."
+        yield (
+            f"Some assets were in audit mode until {date_of(until)}. Steps that wrote only those assets were"
+            " not recorded."
+        )
     if governance is not None and not governance.governs(asset):
-        yield f"No policy covers {name}. Steps that neither read nor write governed data leave no record."
+        yield f"No policy covers {name}. Steps that neither read nor write governed data are not recorded."

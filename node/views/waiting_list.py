@@ -106,7 +106,7 @@ def _unreviewed_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
         needs = (term for asset, need in named for term in detailed_needs(core, asked, [need], asset=asset))
         row["assets"] = [output for output in row["assets"] if output["asset"] in left]
         row["needs"] = [
-            {**_need_row(core, need, asked), "message": f"{need.message}, then run the step again"}
+            {**_need_row(core, need, asked), "message": f"{need.message}. Then run the step again"}
             for need in needs
         ]
         yield row
@@ -122,7 +122,9 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
     ):
         of_asset[result.made.body.asset].setdefault(result.made.id.hex(), []).append(result)
     for asset, versions in of_asset.items():
-        more = " (more versions wait: `comity release list`)" if len(versions) > RESULTS_MAX else ""
+        more = (
+            " (more versions are waiting; see `comity release list`)" if len(versions) > RESULTS_MAX else ""
+        )
         for version, results in islice(versions.items(), RESULTS_MAX):
             record = results[0].made
             if (asked := core.holdings.get(record.body.intent, Intent)) is None:
@@ -131,10 +133,16 @@ def _result_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
             needs: list[WaitingNeed] = []
             for to, name in ((result.to, name) for result in results for name in result.lacks.approvals):
                 whom = "every member" if to == EVERYBODY else to
-                text = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
+                text = (
+                    f"this version needs approval from the authority class {name} before it is copied to"
+                    f" {whom}{more}"
+                )
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
                 if is_answer(asset):
-                    text = f"the answer to a question of {whom} needs an approval in the role {name}{more}"
+                    text = (
+                        f"the response to a query from {whom} needs approval from the authority class"
+                        f" {name}{more}"
+                    )
                     about["question"] = asked.body.code.digest.hex()
                 term = TermForm("copy_not_approved", dict(about), message=text)
                 deed = f"comity release show {version} --key KEY --credential CREDENTIAL"

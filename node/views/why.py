@@ -30,7 +30,7 @@ from comity.node.clearance.clearing import why_not_read
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.forms import RefusalForm, TermForm
 from comity.node.client.plain_values import plain_term
-from comity.node.client.problems import NAME_BYTES_MAX, Refused, first_of
+from comity.node.client.problems import NAME_BYTES_MAX, Refused, first_of, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
@@ -135,7 +135,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         Refused: `not_found`, with the nearest names; `partition_missing`; `form_invalid`.
     """
     if not name or len(name.encode(errors="surrogatepass")) > NAME_BYTES_MAX:
-        raise Refused("form_invalid", f"a name has to have 1 to {NAME_BYTES_MAX} bytes", 422)
+        raise Refused("form_invalid", f"The name must be between 1 and {NAME_BYTES_MAX} bytes long.", 422)
     if column:
         asked = _by_asset(core, name)
         asked = asked and replace(asked, column=column)
@@ -280,8 +280,8 @@ def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     match = named_by_id(core, name)
     if match is None:
         if is_whole_id(name) or any(named_by_id(other, name) for other in core.coalitions.beside(core)):
-            hint = "a partner may have it, or `comity node prune` has removed it"
-            raise Refused("not_found", f"this node holds no record with the id {name}", 404, hint)
+            hint = "A partner may have the record, or it may have been removed by `comity node prune`."
+            raise Refused("not_found", f"This node has no record with the ID {name}.", 404, hint)
         return None
     record_id, kind = match["id"], match["kind"]
     record = core.holdings.get(bytes.fromhex(record_id))
@@ -289,9 +289,10 @@ def _by_id(core: CoalitionCore, name: str) -> WhySubject | None:
     if not is_a(intent, Intent):
         raise Refused(
             "not_found",
-            f"{record_id[:16]} is of kind {kind.replace('_', ' ')}, and this node holds no intent behind it",
+            f"{record_id[:16]} is a record of kind {kind.replace('_', ' ')}, and this node has no intent"
+            " associated with it.",
             404,
-            f"comity record show {record_id[:16]} says what it is",
+            f"To inspect the record, run: comity record show {record_id[:16]}",
         )
     return WhySubject(kind, record_id, (intent,))
 
@@ -324,8 +325,8 @@ def _by_run(core: CoalitionCore, name: str) -> WhySubject | None:
     known = {*core.store.runs_asking(core.coalition, name), *(entry.run for entry in held_runs(core))}
     runs = sorted(run for run in known if run.startswith(name))
     if len(runs) > 1:
-        what = f"several runs begin with {name}: {first_of(runs)}"
-        raise Refused("not_found", what, 404, "give more of its id")
+        what = f"More than one run ID starts with {name}: {first_of(runs)}"
+        raise Refused("not_found", what, 404, "Provide more characters of the ID.")
     return _by_run(core, runs[0]) if runs else None
 
 
@@ -355,8 +356,10 @@ def _by_asset(core: CoalitionCore, name: str, column: str = "") -> WhySubject | 
         return None
     chosen = [head for head in heads if partition in (None, head.partition)]
     if partition is None and len(chosen) > 1:
-        what = f"{asset} has {len(chosen)} partitions here: {partitions_listed(chosen)}"
-        raise Refused("partition_missing", what, 409, f"name one, such as {text}@{chosen[0].partition}")
+        what = f"{asset} has {len(chosen)} partitions on this node: {partitions_listed(chosen)}"
+        raise Refused(
+            "partition_missing", what, 409, f"Specify a partition, such as {text}@{chosen[0].partition}"
+        )
     head = chosen[0] if chosen else None
     # If no version counts, the answer is about the one that was made last.
     of_slot = [slot for slot in last if head is None or slot.partition == head.partition]
@@ -407,10 +410,13 @@ def _is_governed(core: CoalitionCore, asset: str) -> bool:
 def _not_found(core: CoalitionCore, name: str) -> Refused:
     """The refusal, with known runs and assets that have similar names."""
     if _is_run_id(name):
-        hint = "if the run was refused before it could ask, it has no intent. Its log and its tags say why"
+        hint = (
+            "A run that was refused before it could submit an intent has none. Check the run's log and tags"
+            " for the reason."
+        )
         if core.observed().patterns:
-            hint = f"a run in audit mode has none, see `comity audit-mode report`; {hint}"
-        return Refused("not_found", f"no intent of run {name} is known here", 404, hint)
+            hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
+        return Refused("not_found", f"This node has no intents for run {name}.", 404, hint)
     stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
     newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]
     assets = {group.asset for intent in newest for group in intent.classes}
@@ -422,10 +428,14 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
     names = {asset.removeprefix(own) for asset in assets} | assets | set(published_names(core))
     names |= {intent.run.run for intent in newest}
     near = difflib.get_close_matches(asset_and_partition(name)[0], sorted(names), n=NEAR_MAX)
-    hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
+    hint = (
+        f"Similar names: {', '.join(near)}"
+        if near
+        else "To see this node's intents, run `comity intent list`."
+    )
     message = (
-        f"no run, asset or id {name!r:.120} is known here, and no policy covers it. If it is an asset, it is"
-        " ungoverned: Comity neither decides nor records its writes"
+        f"This node has no run, asset, or ID named {name!r:.120}, and no policy covers that name. If it is"
+        " an asset, it is ungoverned, so Comity does not evaluate or record writes to it."
     )
     return Refused("not_found", message, 404, hint)
 
@@ -669,8 +679,11 @@ def _is_about(core: CoalitionCore, form: RefusalForm, asked: WhySubject) -> bool
 
 def _as_reported(answer: BridgeRefusal, reported: Iterable[BridgeRefusal]) -> BridgeRefusal:
     """A step's own report of the node's answer, with its time and run, if the answer is still the same."""
-    reasons = answer["message"].partition(": ")[2]
-    return next((refusal for refusal in reported if refusal["message"].endswith(f": {reasons}")), answer)
+    reasons = format_clause(answer["message"]).partition(": ")[2]
+    return next(
+        (refusal for refusal in reported if format_clause(refusal["message"]).endswith(f": {reasons}")),
+        answer,
+    )
 
 
 def _refusals_of(

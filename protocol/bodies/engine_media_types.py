@@ -21,7 +21,7 @@ _APPLIED: Final = "; permit=applied"
 _CHECKED: Final = "; permit=checked"
 AS_VIEW: Final = "; view=when-built"
 """Follows the media type of an export that is a view. Its later rows are not searched."""
-VIEW_SEEN: Final = "It is a view, and Comity searched its rows only when it was built."
+VIEW_SEEN: Final = "The table is a view, so Comity scanned its rows only at build time."
 
 
 def engine_type(dialect: str, *, is_applied: bool) -> str:
@@ -83,23 +83,29 @@ def enforced_on(content: Content, beyond: list[str]) -> tuple[list[str], Enforce
     if not how:
         return beyond, {}
     where = f" in {dialect[1]}" if dialect else ""
-    names = "its columns and its content hash"
+    names = "includes its column names and content hash"
     if content.bound_by == "nothing":
-        names = "only its columns" if content.columns else "neither its columns nor its content"
+        names = (
+            "includes only its column names"
+            if content.columns
+            else "includes neither its column names nor a content hash"
+        )
     if how == "applied":
-        seen = f"Comity applied the permit to the table{where}. The record names {names}."
+        seen = f"Comity applied the permit to the table{where}. The record {names}."
         return beyond, {"enforcement": how, "seen": seen}
-    seen = f"Comity only checked the table{where}, and did not write it. The record names {names}."
+    seen = f"Comity checked the table{where} but did not write it. The record {names}."
     return [], {"enforcement": how, "seen": seen, "columns_not_allowed": beyond}
 
 
 def not_allowed(how: Enforced) -> str:
     """The sentence about the columns that a table may not have, and did not have; empty if there are none."""
     names = ", ".join(how.get("columns_not_allowed", ()))
-    return names and f"Comity saw the table without the columns that the permit does not allow: {names}."
+    return names and f"When Comity checked the table, it did not contain these disallowed columns: {names}."
 
 
 def withheld_in_words(names: Sequence[str], unnamed: int) -> str:
     """The withheld columns of a version, with those that its record only counts."""
-    count = f"{unnamed:,} {'more ' if names else ''}column{'' if unnamed == 1 else 's'} that no record names"
+    count = (
+        f"{unnamed:,} {'more ' if names else ''}column{'' if unnamed == 1 else 's'} not named in any record"
+    )
     return " and ".join(filter(None, (", ".join(names), count if unnamed else "")))

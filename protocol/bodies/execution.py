@@ -57,7 +57,7 @@ Columns: TypeAlias = Annotated[tuple[ColumnName, ...], msgspec.Meta(max_length=C
 def _require_ascending(name: str, ids: tuple[bytes, ...]) -> None:
     """Require that ids ascend, each once, so that a set of ids has only one encoding."""
     if any(left >= right for left, right in pairwise(ids)):
-        raise ValueError(f"{name} does not ascend, each id once")
+        raise ValueError(f"{name} must be sorted in ascending order without duplicate IDs")
 
 
 class Item(Form, frozen=True):

@@ -237,7 +237,9 @@ class Release(Form, frozen=True):
 
     def __post_init__(self) -> None:
         if self.each_version and not self.approvals:
-            raise ValueError("each_version needs approvals: name the class of authority that approves")
+            raise ValueError(
+                "each_version requires `approvals`, which lists the authority classes that must approve"
+            )
 
 
 class Recognition(Form, frozen=True):
@@ -327,7 +329,7 @@ class OwnerPolicy(Form, frozen=True):
 
     def __post_init__(self) -> None:
         if len(self.rules.encode(errors="surrogatepass")) > OWNER_RULES_BYTES_MAX:
-            raise ValueError(f"the rules of an owner have at most {OWNER_RULES_BYTES_MAX} bytes")
+            raise ValueError(f"an owner's rules must be at most {OWNER_RULES_BYTES_MAX} bytes")
 
 
 class Credential(Form, frozen=True):

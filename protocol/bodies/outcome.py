@@ -89,7 +89,7 @@ class Extent(Form, frozen=True):
 
     def __post_init__(self) -> None:
         if not (ranges_are_canonical(self.items) and ranges_are_canonical(self.columns)):
-            raise ValueError("ranges ascend, each first <= last, with a gap between neighbours")
+            raise ValueError("ranges must be ascending, with first <= last and a gap between adjacent ranges")
 
 
 class Outcome(Form, frozen=True):

@@ -105,12 +105,14 @@ BOUNDS: Final = {
 CHANGES: Final = {
     Edition.FIFTH: (
         (
-            "New versions that are sealed or under each_version get a salted digest, which confirms no guess. Steps of"
-            " earlier versions of Comity can neither write nor read them."
+            "New versions that are sealed or covered by each_version get a salted digest, so the digest"
+            " cannot be used to confirm a guess about their content. Steps running an older version of"
+            " Comity cannot write or read them."
         ),
         (
-            "A column that holds the values of a classed input column gets its classes, and is withheld or replaced"
-            " like that column. Until now, steps only warn of such a copy. To keep a copy, list it as plain."
+            "A column that contains values copied from a classified input column inherits that column's"
+            " classes and is withheld or masked in the same way. Before this upgrade, steps only warn about"
+            " such copies. To keep a copied column, list it as plain."
         ),
     ),
 }

@@ -165,9 +165,13 @@ def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) 
         names = " and ".join(dict.fromkeys((one.via, other.via)))
         if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
             where = names if one.via != other.via else f"the rows of {names}"
-            return f"{where} have pseudonyms of different keys, which never join: {cure(one, other)}", ""
+            return (
+                f"{where} contain pseudonyms generated with different keys, so they cannot be joined. To fix"
+                f" this, {cure(one, other)}"
+            ), ""
         warning = warning or (
-            f"{names} may have pseudonyms of different keys, which never join. To join them, {cure(one, other)}"
+            f"{names} may contain pseudonyms generated with different keys, which would never match in"
+            f" a join. To join them, {cure(one, other)}"
         )
     return "", warning
 
@@ -176,9 +180,9 @@ def cure(one: Replaced, other: Replaced) -> str:
     """Say how two columns get pseudonyms of one key."""
     if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
         assets = " and ".join(side.remade() for side in (one, other) if side.kind != SHARED)
-        return f"use `key=shared` in the rules, and materialize {assets} again"
+        return f"use `key=shared` in the rules, then rematerialize {assets}"
     cures = dict.fromkeys(side.cure for side in (one, other) if side.cure)
     return (
         "; ".join(cures)
-        or f"use the same `key=` in both rules, and materialize {one.remade()} or {other.remade()} again"
+        or f"use the same `key=` in both rules, then rematerialize {one.remade()} or {other.remade()}"
     )

@@ -31,11 +31,11 @@ PERIOD: Final = "within_days"
 PERIOD_DAYS_MAX: Final = 3_650
 """The longest period. A larger number is more likely meant in seconds."""
 EXAMPLES: Final = {
-    FIXED: "fixed(columns=notes), or fixed(columns=notes, value=redacted), or with text=not_x0020_shown",
-    PSEUDONYM: "pseudonym(columns=patient_id|case_id), perhaps with key=shared",
-    COARSER: "coarser(columns=birthday, to=year), or with to=month, first=2 or step=100",
-    WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals), perhaps with within_days=30",
-    ONLY_LISTED: "only_listed(column=patient_id, list=consents), perhaps with within_days=30",
+    FIXED: "fixed(columns=notes), optionally with value=redacted or text=not_x0020_shown",
+    PSEUDONYM: "pseudonym(columns=patient_id|case_id), optionally with key=shared",
+    COARSER: "coarser(columns=birthday, to=year), or with to=month, first=2, or step=100 instead",
+    WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals), optionally with within_days=30",
+    ONLY_LISTED: "only_listed(column=patient_id, list=consents), optionally with within_days=30",
     WITHOUT_FLAGGED: "without_flagged(class=opt_out)",
 }
 _NAMING: Final = ("column", "columns", "class")
@@ -89,7 +89,7 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
                 return others[0]
             case _:
                 pass
-    raise DecodeError(f"{code} has other parameters: write {EXAMPLES[code]}")
+    raise DecodeError(f"invalid parameters for {code}; use {EXAMPLES[code]}")
 
 
 def text_in_term(text: str) -> str:
@@ -105,11 +105,13 @@ def text_in_term(text: str) -> str:
 def _text_as_written(escaped: str) -> str:
     text = column_as_written(escaped)
     if "\0" in text:
-        raise DecodeError("the text of fixed has _x0000_, which databases cannot store: remove it")
+        raise DecodeError(
+            "the `text` of `fixed` must not contain _x0000_, because databases cannot store NUL characters"
+        )
     try:
         return text.encode("utf-16-be", "surrogatepass").decode("utf-16-be")
     except UnicodeDecodeError:
-        raise DecodeError("the text of fixed has half of a surrogate pair: write both halves") from None
+        raise DecodeError("the `text` of `fixed` contains an incomplete surrogate pair") from None
 
 
 def period_of(code: str, parameters: Parameters) -> int | None:
@@ -172,9 +174,10 @@ def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] =
         how, amount = manner_of(code, parameters)
         if "class" in parameters and CLASS_KEYS not in parameters:
             raise DecodeError(
-                f"{code} is for the class {parameters['class']}, and its columns are not known. The policy or the"
-                " asset's definition has to list the asset's columns, one of them with this class. Before the third"
-                " edition, run `comity coalition upgrade`, too"
+                f"{code} applies to the class {parameters['class']}, but the columns with that class are"
+                " unknown. List the asset's columns in the policy or the asset definition, and assign this"
+                " class to at least one. If the coalition uses a protocol edition older than the third,"
+                " also run `comity coalition upgrade`"
             )
         for change in (Change(code, column, how, amount) for column in columns_of(parameters, names)):
             if code in CONDITIONS:
@@ -197,7 +200,7 @@ def _strictest(changes: list[Change]) -> Change:
     if code == FIXED:
         return Change(FIXED, first.column)
     if code == PSEUDONYM or any(change.how != first.how for change in others):
-        raise DecodeError(f"two rules ask for different kinds of {code} in the column {first.column!r}")
+        raise DecodeError(f"two rules require incompatible {code} settings for the column {first.column!r}")
     if first.how == "to":
         return replace(first, amount="year")
     numbers = [int(change.amount) for change in (first, *others)]
@@ -210,20 +213,22 @@ def in_words(code: str, parameters: Parameters) -> str:
         how, amount = manner_of(code, parameters)
     except DecodeError:
         return ""
-    named = ", ".join(columns_of(parameters)) or f"the columns of the class {parameters['class']}"
+    named = ", ".join(columns_of(parameters)) or f"columns with the class {parameters['class']}"
     days = period_of(code, parameters)
     plural = "" if days == 1 else "s"
-    period = "" if days is None else f"; a withdrawal reaches this version within {days} day{plural}"
-    key = ", under the shared key" if amount == SHARED else ""
+    period = "" if days is None else f", with withdrawals taking effect within {days} day{plural}"
+    key = ", using the shared key" if amount == SHARED else ""
     return {
-        FIXED: f"replace {named} by {amount}" if how else f"empty {named}",
-        PSEUDONYM: f"replace {named} by a pseudonym for this purpose{key}",
+        FIXED: f"replace {named} with {amount}" if how else f"clear all values in {named}",
+        PSEUDONYM: f"replace {named} with a purpose-specific pseudonym{key}",
         COARSER: {
-            "to": f"replace {named} by the {amount}",
-            "first": f"cut {named} after character {amount}",
+            "to": f"generalize {named} to the {amount}",
+            "first": f"truncate {named} to {amount} character{'' if amount == 1 else 's'}",
             "step": f"round {named} down to a multiple of {amount}",
         }.get(how, ""),
-        WITHOUT_LISTED: f"leave out rows whose {named} is missing or in the list {amount}{period}",
-        ONLY_LISTED: f"leave out rows whose {named} is not in the list {amount}{period}",
-        WITHOUT_FLAGGED: f"leave out rows that are marked in {named}",
+        WITHOUT_LISTED: (
+            f"drop rows where the value in {named} is missing or appears in the list {amount}{period}"
+        ),
+        ONLY_LISTED: f"drop rows where the value in {named} does not appear in the list {amount}{period}",
+        WITHOUT_FLAGGED: f"drop rows that are flagged in {named}",
     }[code]

@@ -69,13 +69,13 @@ def decode_bundle(data: bytes) -> Bundle:
     records = tuple(_record(item, "record", index) for index, item in enumerate(form.records))
     ids = [record.id for record in records]
     if ids != sorted(set(ids)):
-        raise DecodeError("records are not in the order of their ids, each once")
+        raise DecodeError("records must be sorted by ID without duplicates")
     if list(form.targets) != sorted(set(form.targets)):
-        raise DecodeError("targets are not in the order of their ids, each once")
+        raise DecodeError("targets must be sorted by ID without duplicates")
     if any(record.header.kind != "epoch" for record in epochs):
-        raise DecodeError("a record that is no epoch stands among the epochs")
+        raise DecodeError("the list of epochs contains a record that is not an epoch")
     if any(record.header.kind == "epoch" for record in records):
-        raise DecodeError("an epoch stands among the records")
+        raise DecodeError("the list of records contains an epoch")
     return Bundle(form.coalition, form.targets, epochs, records)
 
 

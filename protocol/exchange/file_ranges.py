@@ -64,9 +64,11 @@ def split_answer(answer: bytes, offset: int) -> tuple[FileRange, memoryview]:
     form = decode(answer[_LENGTH_BYTES:end], FileRange, _FORM_BYTES_MAX)
     data = memoryview(answer)[end:]
     if bool(form.sizes) == (form.problem is not None):
-        raise DecodeError("an answer has either files or a problem")
+        raise DecodeError("a response must contain either files or an error")
     if len(data) != form.length(offset):
-        raise DecodeError(f"an answer has {len(data)} bytes of files, and announces {form.length(offset)}")
+        raise DecodeError(
+            f"the response declares {form.length(offset)} bytes of file data but contains {len(data)}"
+        )
     if len(form.sizes) > 1 and sum(form.sizes) - offset > FILE_RANGE_BYTES:
-        raise DecodeError("an answer with several files has a part of one")
+        raise DecodeError("a response with multiple files must not contain a partial file")
     return form, data

@@ -351,7 +351,7 @@ def decode_answer(data: bytes) -> Answer:
     frame = _decode(data)
     if isinstance(frame, Answer):
         return frame
-    raise DecodeError("not an answer")
+    raise DecodeError("not a response")
 
 
 def _decode(data: bytes) -> Frame:

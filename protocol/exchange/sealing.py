@@ -61,7 +61,7 @@ def heading_in(first: bytes) -> Heading:
     length = int.from_bytes(first[len(MAGIC) : _BEFORE])
     heading = decode(first[_BEFORE : _BEFORE + length], Heading, HEADING_BYTES_MAX)
     if not first.startswith(heading.written()):
-        raise DecodeError("not the heading of a sealed file")
+        raise DecodeError("invalid sealed file header")
     return heading
 
 

@@ -51,10 +51,10 @@ def group_values(plan: Plan, row: Row) -> GroupValues:
 
 
 def _spelled(text: str, column_type: ColumnType) -> str:
-    _require(_FORMS[column_type].fullmatch(text), "a group has a value of another type")
+    _require(_FORMS[column_type].fullmatch(text), "a group value has the wrong type")
     match column_type:
         case "integer":
-            _require(-(2**63) <= int(text) < 2**63, "a group has an integer of more than 64 bits")
+            _require(-(2**63) <= int(text) < 2**63, "a group value does not fit in a 64-bit integer")
         case "decimal" if not Decimal(text):
             return text.removeprefix("-")
         case "float":
@@ -63,7 +63,7 @@ def _spelled(text: str, column_type: ColumnType) -> str:
             try:
                 date.fromisoformat(text)
             except ValueError as exc:
-                raise DecodeError("a group has a day that does not exist") from exc
+                raise DecodeError("a group value is not a valid date") from exc
         case _:
             pass
     return text
@@ -78,24 +78,29 @@ def bare_keys(terms: Terms, plan: Plan) -> list[Column | None]:
 def require_consistent(answer: Answer) -> None:
     """Raises: DecodeError: parts of the answer contradict each other."""
     plan, figures = answer.plan, set(answer.plan.figures)
-    _require(0 < len(figures) == len(plan.figures), "the plan has no figure, or one twice")
+    _require(
+        0 < len(figures) == len(plan.figures), "the query plan has no aggregates or has a duplicate aggregate"
+    )
     sums = {Figure("sum", figure.column) for figure in figures if figure.kind == "squares"}
-    _require(sums <= figures, "the plan has squares without their sum")
+    _require(sums <= figures, "the query plan has a sum of squares without the corresponding sum")
     for row in answer.rows:
         _require(
             (len(row.group), len(row.cells)) == (len(plan.groups), len(figures)),
-            "a row does not fit the plan",
+            "a row does not match the query plan",
         )
         cells = dict(zip(plan.figures, row.cells, strict=True))
         for figure in cells:
             _require_cell(figure, cells)
     _require(
-        len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group stands twice"
+        len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group appears twice"
     )
-    _require(len(answer.parts) == len(plan.parts), "it does not answer each part of its plan")
+    _require(len(answer.parts) == len(plan.parts), "the response does not cover every part of its query plan")
     for place, part in enumerate(plan.parts):
-        _require(not part.parts, "a part of its plan has parts")
-        _require(set(part.columns) <= set(plan.columns), "a part of its plan has further columns")
+        _require(not part.parts, "the query plan has nested parts")
+        _require(
+            set(part.columns) <= set(plan.columns),
+            "a part of the query plan uses columns that are not in the main plan",
+        )
         require_consistent(answer.of_part(place))
 
 
@@ -104,13 +109,16 @@ def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
         case "rows" | "persons" | "values", Count() as count:
             _require_range(count)
         case "sum" | "squares", Sum(total, values):
-            _require(int(values) or not Decimal(total), "a sum has no values behind it")
+            _require(int(values) or not Decimal(total), "a sum is nonzero but is based on zero values")
             _require(figure.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
             if isinstance(plain := cells[Figure("sum", figure.column)], Sum):
-                _require(int(plain.values) == int(values), "a sum and its squares have different values")
+                _require(
+                    int(plain.values) == int(values),
+                    "a sum and its sum of squares are based on different numbers of values",
+                )
         case "bins", Bins(runs):
             ends = [-1, *(last for last, _ in runs)]
-            _require(runs and ends == sorted(set(ends)), "bins do not ascend")
+            _require(runs and ends == sorted(set(ends)), "the bins are not in ascending order")
             for _, count in runs:
                 _require_range(count)
         case _, Withheld("threshold"):
@@ -118,11 +126,11 @@ def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
         case "sum" | "squares" | "bins", Withheld("values" | "remainder" | "earlier" | "memory" | "full"):
             pass
         case _:
-            raise DecodeError("a cell does not fit its figure")
+            raise DecodeError("a cell does not match its aggregate type")
 
 
 def _require_range(count: Count) -> None:
-    _require(int(count.low) <= int(count.high or count.low), "a range ends below its beginning")
+    _require(int(count.low) <= int(count.high or count.low), "a range's upper bound is below its lower bound")
 
 
 def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
@@ -131,23 +139,33 @@ def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
     Raises:
         DecodeError: it is inconsistent, has another plan, or contradicts the terms.
     """
-    _require((answer.plan, plan.table) == (plan, terms.name), "it answers another question")
+    _require((answer.plan, plan.table) == (plan, terms.name), "the response is for a different query")
     require_consistent(answer)
-    _require(answer.least_group >= terms.least_group, "its least group is below that of the terms")
-    _require(terms.zeros or not answer.no_others, "it shows empty groups, and the terms allow no zeros")
+    _require(
+        answer.least_group >= terms.least_group,
+        "the response uses a smaller minimum group size than the table definition requires",
+    )
+    _require(
+        terms.zeros or not answer.no_others,
+        "the response reveals empty groups, but the table definition does not allow zero counts",
+    )
     for place, key in enumerate(bare_keys(terms, plan)):
         if plan.groups[place].type == "decimal":
             for text in filter(None, (row.group[place] for row in answer.rows)):
                 _require(
-                    key and len(text.partition(".")[2]) == key.places, "a group has other decimal places"
+                    key and len(text.partition(".")[2]) == key.places,
+                    "a group value has the wrong number of decimal places",
                 )
-                _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group has too many digits")
+                _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group value has too many digits")
     for place, figure in enumerate(plan.figures):
         if column := terms.column(figure.column):
             for row in answer.rows:
                 _require_of_column(column, figure, row.cells[place])
         else:
-            _require(figure in (Figure("rows"), Figure("persons")), "the terms lack a column of its plan")
+            _require(
+                figure in (Figure("rows"), Figure("persons")),
+                "the query plan uses a column that is not in the table definition",
+            )
     for place, part in enumerate(plan.parts):
         require_fitting(terms, part, answer.of_part(place))
 
@@ -155,11 +173,15 @@ def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
 def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
     match figure.kind, cell:
         case _, Bins(runs):
-            _require(runs[-1][0] == len(column.edges), "its bins are not those of the terms")
+            _require(
+                runs[-1][0] == len(column.edges), "the response's bins do not match the table definition"
+            )
         case "sum", Sum(total, values) if column.type != "float":
             units = Fraction(total) * 10**column.places
             _require(units.denominator == 1, "a sum has more decimal places than its column")
-            _require(abs(units) <= int(values) * 2**63, "a sum is larger than its values can be")
+            _require(
+                abs(units) <= int(values) * 2**63, "a sum is larger than is possible for its number of values"
+            )
         case _:
             pass
 
@@ -167,10 +189,10 @@ def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
 def decode_answer_file(data: bytes) -> Answer:
     """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
     if len(data) > ANSWER_BYTES_MAX:
-        raise DecodeError(f"an answer has at most {ANSWER_BYTES_MAX} bytes")
+        raise DecodeError(f"a site response must be at most {ANSWER_BYTES_MAX} bytes")
     try:
         answer = msgspec.json.decode(data, type=Answer)
     except (msgspec.DecodeError, ValueError, RecursionError) as exc:
-        raise DecodeError("this is not the JSON of an answer") from exc
+        raise DecodeError("the file is not a valid JSON site response") from exc
     require_consistent(answer)
     return answer

@@ -31,7 +31,7 @@ from comity.protocol.writing.toml_values import date_of
 
 WITHHELD: Final = "withheld"
 NO_VALUE: Final = "(missing)"
-QUANTILES_NOTE: Final = "A median or quantile is the range of the bins that hold it."
+QUANTILES_NOTE: Final = "A median or quantile is reported as the range of the bins that contain it."
 _SHORT: Final = 12
 """Characters of a float that is shown with all its digits."""
 _CHARACTERISTIC: Final = "characteristic"
@@ -55,16 +55,26 @@ _LABELS: Final = {
 _IN_LINES: Final = ("mean of {}", "stddev of {}", "median of {}")
 """The figures that the lines of a Table 1 already show."""
 _CAUSES: Final = {
-    "threshold": "too few persons are behind them. Ask for larger groups, and check your filter for a mistyped value.",
-    "values": "two persons dominate the values, nearly all values are equal, a code is rare, or sums of related"
-    " measures would reveal a few persons. Ask for larger groups or a median, or count codes with GROUP BY.",
-    "remainder": "the table's total and the other groups would leave a few persons over. Merge the thin groups and the"
-    " group with the range, with CASE or wider bins.",
-    "earlier": "together with an earlier question they would reveal a few persons. Ask for other groups. If a"
-    " few rows have changed, wait until more have. The site's officer can also allow these figures.",
-    "memory": "the memory of earlier answers is lost. Ask the site's operator.",
-    "full": "the answer, or the memory of earlier answers, has reached its limit of figures. Ask for fewer groups, or"
-    " ask the site's operator.",
+    "threshold": "they are based on too few people. Query larger groups, and check your filter for typos.",
+    "values": (
+        "two people dominate the values, nearly all values are equal, a code is rare, or sums of related"
+        " measures would expose a few individuals. Query larger groups or a median, or count codes with"
+        " GROUP BY."
+    ),
+    "remainder": (
+        "subtracting the other groups from the table's total would isolate a few individuals. Use CASE or"
+        " wider bins to merge the small groups with the group that is shown as a range."
+    ),
+    "earlier": (
+        "combined with an earlier query, they would expose a few individuals. Query different groups, or,"
+        " if only a few rows have changed, wait for more changes. An approver at the site can also release"
+        " these aggregates."
+    ),
+    "memory": "the site's history of earlier responses was lost. Contact the site's operator.",
+    "full": (
+        "the response, or the site's history of earlier responses, has reached the maximum number of"
+        " aggregates. Query fewer groups, or contact the site's operator."
+    ),
 }
 
 
@@ -108,9 +118,9 @@ def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> Figur
     rows: list[tuple[FigureCell, ...]] = []
     for part in (pooled, *pooled.parts):
         if part.plan.where != plan.where:
-            raise DecodeError("a part of the plan has another filter")
+            raise DecodeError("a part of the query plan uses a different filter")
         if not {*part.plan.groups, *part.plan.figures} <= {*plan.groups, *plan.figures}:
-            raise DecodeError("a part of the plan is no total of its figures")
+            raise DecodeError("a part of the query plan is not a subtotal of the plan's aggregates")
         columns = [terms.column(figure.column) for figure in part.plan.figures]
         for row in part.rows:
             values = dict(zip(part.plan.groups, map(value_text, row.group), strict=True))
@@ -143,14 +153,20 @@ def paper_table(terms: Terms, pooled: Pooled, table: TableOne, *, in_full: bool 
         pairs = ((cell, FigureCell(sites)) for cell, sites in cells)
         row = (FigureCell(column_spelled(label)), *(cell for pair in pairs for cell in pair))
         rows.append((*row, FigureCell("yes" if is_exact else "no")) if in_full else row)
-    notes = ["n counts rows. A percentage is of the n in its column, missing values included."]
+    notes = [
+        (
+            "n is the number of rows. Percentages are relative to the n of their column, including missing"
+            " values."
+        )
+    ]
     if table.by:
-        notes.append("The percentage beside a group's n is of all rows.")
+        notes.append("The percentage next to a group's n is relative to all rows.")
     if table.by and key is None:
-        notes.append(f"The groups are by {column_spelled(table.by[0].sql)}.")
+        notes.append(f"Rows are grouped by {column_spelled(table.by[0].sql)}.")
     if not table.has_all_levels:
         notes.append(
-            "The terms list too many values for one table, so values that no site reported are omitted."
+            "The table definition lists too many values to show in one table, so values that no site"
+            " reported are omitted."
         )
     if any(line.kind == "median" for line in table.lines):
         notes.append(QUANTILES_NOTE)
@@ -310,22 +326,28 @@ def basis_text(cell: PooledCell, asked: int) -> str:
 def notes_on(pooled: Pooled) -> Iterator[str]:
     """Sentences on all that the figures leave out."""
     if pooled.missing:
-        yield f"There is no answer of {', '.join(pooled.missing)}. No figure is exact, and no count has an upper bound."
+        yield (
+            f"No response was received from {', '.join(pooled.missing)}. As a result, no aggregate is exact"
+            " and counts have no upper bound."
+        )
     if any(part.plan.groups for part in (pooled, *pooled.parts)):
         least = range_text(str(min(pooled.least_groups)), str(max(pooled.least_groups)))
         small = (
-            f"Small groups are not shown: a site gives a group only if it has at least {least} persons there."
+            f"Small groups are suppressed: a site reports a group only if it contains at least {least}"
+            " people at that site."
         )
-        yield "All groups without a row are empty." if pooled.no_others and pooled.plan.groups else small
+        yield "Any group that is not listed is empty." if pooled.no_others and pooled.plan.groups else small
     cells = [cell for part in (pooled, *pooled.parts) for row in part.rows for cell in row.cells]
     causes = sorted({pair for cell in cells for pair in cell.causes if not _is_rounding(cell, pair[0])})
     for wanted, sentence in _CAUSES.items():
         if sites := [pooled.sites[site] for site, cause in causes if cause == wanted]:
-            yield f"Some figures are ranges or withheld at {', '.join(sites)}: {sentence}"
+            yield (
+                f"Some aggregates from {', '.join(sites)} are withheld or shown as ranges, because {sentence}"
+            )
     if any(basis_text(cell, len(pooled.sites) + len(pooled.missing)) for cell in cells):
-        yield "Sums, means, variances and medians rest only on the sites that gave them."
+        yield "Sums, means, variances, and medians are based only on the sites that reported them."
     if len(pooled.sites) > 1:
-        yield "A person who is at two sites counts twice."
+        yield "A person who appears at two sites is counted twice."
 
 
 def _is_rounding(cell: PooledCell, site: int) -> bool:
@@ -341,6 +363,6 @@ def cut_dates(cuts: Mapping[str, int]) -> dict[str, str | None]:
 def cut_notes(cuts: Mapping[str, int]) -> Iterator[str]:
     dates = cut_dates(cuts)
     if made := [f"{site} on {day}" for site, day in dates.items() if day]:
-        yield f"Data cut: {', '.join(made)}. Later rows are left out."
+        yield f"Data cut: {', '.join(made)}. Rows added later are excluded."
     if others := [site for site, day in dates.items() if not day]:
-        yield f"No data cut at {', '.join(others)}: new rows count at once."
+        yield f"There is no data cut at {', '.join(others)}, so new rows are included immediately."

@@ -59,4 +59,4 @@ def read_proof(data: bytes) -> Proof:
     try:
         return decode(data.removeprefix(PROOF_MAGIC), Proof, BUNDLE_BYTES_MAX)
     except DecodeError as exc:
-        raise DecodeError("the proof is cut or changed: get the file again") from exc
+        raise DecodeError("the proof file is truncated or was modified; get a new copy") from exc

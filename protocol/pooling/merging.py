@@ -116,15 +116,15 @@ def pool_answers(
     """
     sites = sorted(answers)
     if not sites:
-        raise DecodeError("there is no answer to pool")
+        raise DecodeError("there are no site responses to pool")
     plan = answers[sites[0]].plan
     for site in sites:
         if site in missing:
-            raise DecodeError(f"{site} has answered, and is also named as missing")
+            raise DecodeError(f"{site} has a response but is also listed as missing")
         try:
             require_fitting(terms, plan, answers[site])
         except DecodeError as exc:
-            raise DecodeError(f"the answer of {site} cannot be pooled: {exc}") from exc
+            raise DecodeError(f"the response from {site} cannot be pooled: {exc}") from exc
     merger = _Merger(terms, [answers[site] for site in sites], is_whole=not missing)
     return Pooled(
         plan,

@@ -106,7 +106,7 @@ def within(total: Estimate, counts: Sequence[Estimate]) -> list[Estimate]:
         return list(counts)
     rest = total.high - sum(count.low or 0 for count in counts)
     if rest < 0:
-        raise DecodeError("the counts of some groups exceed their total")
+        raise DecodeError("the group counts add up to more than their total")
     highs = (math.inf if count.high is None else count.high for count in counts)
     pairs = zip(counts, highs, strict=True)
     return [count._replace(high=min(high, (count.low or 0) + rest)) for count, high in pairs]
@@ -125,7 +125,7 @@ def _described(terms: Terms, pooled: Pooled) -> tuple[tuple[Group, ...], list[Co
         all(plan.where == pooled.plan.where for plan in plans),
     )
     if not all(expected):
-        raise DecodeError("the plan is not that of a Table 1")
+        raise DecodeError("the query plan is not a valid Table 1 plan")
     return by, columns
 
 
@@ -155,7 +155,9 @@ class TableOne:
                 self._levels[name][row.group[width:]] = None
         self.groups: list[GroupValues] = list(dict.fromkeys([(), *(group for _, group in self._given)]))
         if len(self.groups) * sum(map(len, self._levels.values())) > CELLS_MAX:
-            raise DecodeError(f"a Table 1 has at most {CELLS_MAX:,} cells: choose keys with fewer values")
+            raise DecodeError(
+                f"a Table 1 is limited to {CELLS_MAX:,} cells; choose keys with fewer distinct values"
+            )
         self.has_all_levels = self._add_listed_levels(
             bare_keys(terms, pooled.parts[0].plan)[0] if self.by else None
         )

@@ -57,9 +57,12 @@ class Column(Form, frozen=True):
 
     def __post_init__(self) -> None:
         if self.measure and self.type not in ("integer", "decimal", "float"):
-            raise ValueError("a measure is an integer, a decimal or a float")
+            raise ValueError("a measure must be an integer, decimal, or float")
         if self.measure and len(self.values) in (1, 2):
-            raise ValueError("a column with only two values is a key: its sum would be a count")
+            raise ValueError(
+                "a column with only two possible values must be a key, not a measure, because its sum would"
+                " reveal a count"
+            )
 
     @property
     def sql_type(self) -> str:
@@ -86,7 +89,9 @@ class Terms(Form, frozen=True):
     def __post_init__(self) -> None:
         names = [name.casefold() for name in self.names]
         if len(set(names)) < len(names):
-            raise ValueError("a column stands twice, or the person's column is a key or a measure")
+            raise ValueError(
+                "a column is listed twice, or the person column is also listed as a key or measure"
+            )
 
     @property
     def names(self) -> list[str]:

@@ -57,9 +57,9 @@ def decode_body(record: SignedRecord, form: type[Form] = Form) -> Form:
             its kind; or the header has a critical field that is not known here.
     """
     if not issubclass(record.kind.form, form):
-        raise DecodeError(f"a record of kind {record.header.kind} is not of kind {KIND_OF[form]}")
+        raise DecodeError(f"expected a record of kind {KIND_OF[form]}, got {record.header.kind}")
     if record.body_bytes is None:
-        raise DecodeError(f"the body of a record of kind {record.header.kind} is absent")
+        raise DecodeError(f"the {record.header.kind} record has no body")
     if record.header.body.form != "clear":
         raise DecodeError("the body is sealed")
     return decode(record.body_bytes, record.kind.form, record.kind.bytes_max)

@@ -62,7 +62,7 @@ def measure(data: bytes, array_max: int) -> None:
         left -= 1
         values += 1
         if values > VALUES_MAX:
-            raise DecodeError(f"more than {VALUES_MAX} values")
+            raise DecodeError(f"too many values (the limit is {VALUES_MAX})")
         head = data[position]
         kind, width, mask = _HEADS[head]
         position += 1
@@ -80,8 +80,8 @@ def measure(data: bytes, array_max: int) -> None:
         if kind == _END:
             return
         if kind == _ARRAY and size > array_max:
-            raise DecodeError(f"an array of {size} values where at most {array_max} are allowed")
+            raise DecodeError(f"an array has {size} values, but the limit is {array_max}")
         open_.append(left)
         left = size if kind == _ARRAY else 2 * size
         if len(open_) > DEPTH_MAX:
-            raise DecodeError(f"nested deeper than {DEPTH_MAX}")
+            raise DecodeError(f"nested more than {DEPTH_MAX} levels deep")

@@ -53,7 +53,7 @@ def pack(value: Value) -> bytes:
     try:
         packed: bytes = msgpack.packb(value, use_bin_type=True, strict_types=False)
     except (TypeError, ValueError, OverflowError, RecursionError) as exc:
-        raise LocalProtocolError(f"not encodable: {exc}") from exc
+        raise LocalProtocolError(f"cannot encode value: {exc}") from exc
     return packed
 
 
@@ -70,7 +70,7 @@ def encode(form: msgspec.Struct | Value) -> bytes:
     value = msgspec.to_builtins(form, builtin_types=(bytes,), order="sorted")
     problem = _problem(value, 0)
     if problem is not None:
-        raise LocalProtocolError(f"not encodable: {problem}")
+        raise LocalProtocolError(f"cannot encode value: {problem}")
     return pack(value)
 
 
@@ -91,7 +91,7 @@ def _require_canonical(value: Value, data: bytes) -> None:
     if problem is not None:
         raise DecodeError(problem)
     if pack(value) != data:
-        raise DecodeError("not canonical: the bytes are not the shortest form, or a key stands twice")
+        raise DecodeError("not canonical: the encoding is not the shortest possible, or a key is duplicated")
 
 
 def decode(data: bytes, form: type[T], bytes_max: int, array_max: int = ITEMS_MAX) -> T:
@@ -168,7 +168,7 @@ def decode_plain(data: bytes, form: type[T], bytes_max: int, array_max: int = IT
 
 def _unpack(data: bytes, bytes_max: int, array_max: int) -> Value:
     if len(data) > bytes_max:
-        raise DecodeError(f"{len(data)} bytes where at most {bytes_max} are allowed")
+        raise DecodeError(f"the data is {len(data)} bytes, but the limit is {bytes_max}")
     measure(data, array_max)
     try:
         value: Value = msgpack.unpackb(
@@ -193,13 +193,13 @@ def _problem(value: Any, depth: int) -> str | None:
     """The reason why a value is outside of the value model, or None."""
     kind: type[object] = value.__class__
     if kind is str:
-        return "a text that is too long" if _is_too_long(value) else None
+        return "a string is too long" if _is_too_long(value) else None
     if kind is bytes or kind is bool:
         return None
     if kind is int:
-        return None if INT_MIN <= value <= INT_MAX else "an integer beyond 64 bits signed"
+        return None if INT_MIN <= value <= INT_MAX else "an integer is outside the signed 64-bit range"
     if depth >= DEPTH_MAX:
-        return f"nested deeper than {DEPTH_MAX}"
+        return f"nested more than {DEPTH_MAX} levels deep"
     if kind is list or kind is tuple:
         for item in value:
             if not _is_plain(item) and (problem := _problem(item, depth + 1)) is not None:
@@ -209,14 +209,16 @@ def _problem(value: Any, depth: int) -> str | None:
         last: str | None = None
         for key, item in value.items():
             if type(key) is not str:
-                return "a map key that is not text"
+                return "a map key is not a string"
             if last is not None and key <= last:
-                return f"map keys out of order at {key[:80]!r}"
+                return f"map keys are out of order at {key[:80]!r}"
             last = key
             if not _is_plain(item) and (problem := _problem(item, depth + 1)) is not None:
                 return problem
         return None
-    return "a null" if value is None else f"a value of type {kind.__name__}"
+    return (
+        "null values are not allowed" if value is None else f"values of type {kind.__name__} are not allowed"
+    )
 
 
 def _is_plain(value: Any) -> bool:
@@ -256,24 +258,24 @@ def _compare_known(again: Any, value: Any, where: str) -> None:
         return
     if _is_array(again) and _is_array(value):
         if len(again) != len(value):
-            raise DecodeError(f"{where}: not the canonical list")
+            raise DecodeError(f"{where}: the list is not in canonical form")
         for left, right in zip(again, value, strict=True):
             _compare_known(left, right, where)
         return
     if again != value:
-        raise DecodeError(f"{where}: not the canonical value")
+        raise DecodeError(f"{where}: the value is not in canonical form")
 
 
 def _check_unknown(unknown: dict[str, Any], critical: Any, where: str) -> None:
     if not _is_array(critical) or not all(isinstance(name, str) for name in critical):
-        raise DecodeError(f"{where}: `critical` is not a list of names")
+        raise DecodeError(f"{where}: `critical` must be a list of field names")
     # The field `critical` itself is known in every form, even if the form does not declare it.
     names = frozenset(critical) - {"critical"}
     for key, item in unknown.items():
         if key in names:
-            raise DecodeError(f"{where}: the critical field {key[:80]!r} is not known here")
+            raise DecodeError(f"{where}: unsupported critical field {key[:80]!r}")
         if item in (0, False, "", b"", [], {}):
-            raise DecodeError(f"{where}: the field {key[:80]!r} is written although it is empty")
+            raise DecodeError(f"{where}: the empty field {key[:80]!r} must be omitted")
 
 
 def values_in(data: bytes) -> list[bytes]:

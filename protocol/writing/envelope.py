@@ -165,27 +165,31 @@ def assemble(
     header = decode(header_bytes, Header, HEADER_BYTES_MAX)
     kind = KINDS.get(header.kind)
     if kind is None:
-        raise DecodeError(f"unknown kind {header.kind!r}")
+        raise DecodeError(f"unknown record kind {header.kind!r}")
     is_genesis = header.kind == "epoch" and header.number == 0
     if (header.coalition is None) != is_genesis:
-        raise DecodeError("the coalition is absent on a genesis epoch and on nothing else")
+        raise DecodeError(
+            "the coalition field must be omitted on a genesis epoch and set on every other record"
+        )
     if not _is_sorted_and_unique(header.subject):
-        raise DecodeError("subjects are not sorted and unique")
+        raise DecodeError("subjects must be sorted and unique")
     if not _is_sorted_and_unique(header.scopes):
-        raise DecodeError("scopes are not sorted and unique")
+        raise DecodeError("scopes must be sorted and unique")
     if header.outcome is None and kind.polarity == "by_outcome":
-        raise DecodeError(f"a record of kind {header.kind} says its outcome in the header")
+        raise DecodeError(f"the header of this {header.kind} record is missing its outcome")
     if header.outcome is not None and header.outcome not in kind.outcomes:
-        raise DecodeError(f"a record of kind {header.kind} has no outcome {header.outcome!r}")
+        raise DecodeError(f"{header.outcome!r} is not a valid outcome for {header.kind} records")
     if (header.governance is not None) != (header.kind == "actuation"):
-        raise DecodeError("the governance state of data stands on an actuation and on nothing else")
+        raise DecodeError(
+            "the governance state must be set on materialization records and omitted on all others"
+        )
     if body_bytes is not None:
         if len(body_bytes) != header.body.size or sha256(body_bytes) != header.body.digest:
-            raise DecodeError("the body is not the one that the header commits to")
+            raise DecodeError("the body does not match the digest and size in the header")
     elif not kind.erasable:
-        raise DecodeError(f"a record of kind {header.kind} has lost its body")
+        raise DecodeError(f"the body of this {header.kind} record is missing")
     if not signatures or not _is_sorted_and_unique(tuple(signature.key for signature in signatures)):
-        raise DecodeError("signatures are not sorted by key with one per key")
+        raise DecodeError("signatures must be present and sorted by key, with one signature per key")
     return SignedRecord(record_id(header_bytes), header, header_bytes, body_bytes, signatures, kind)
 
 
@@ -225,11 +229,13 @@ def decode_record(data: bytes) -> SignedRecord:
         case [str(payload_type), bytes(header_bytes), list(), bytes(body)]:
             raw_signatures = cast("list[Any]", value[2])
         case _:
-            raise DecodeError("a record is an array of payload type, header, signatures and body")
+            raise DecodeError("a record must be an array of payload type, header, signatures, and body")
     if payload_type != PAYLOAD_TYPE:
-        raise DecodeError(f"payload type {payload_type[:80]!r} is not known here")
+        raise DecodeError(f"unsupported payload type {payload_type[:80]!r}")
     if len(raw_signatures) > SIGNATURES_MAX:
-        raise DecodeError(f"{len(raw_signatures)} signatures where at most {SIGNATURES_MAX} are allowed")
+        raise DecodeError(
+            f"the record has {len(raw_signatures)} signatures, but the limit is {SIGNATURES_MAX}"
+        )
     signatures: list[Signature] = []
     for raw_signature in raw_signatures:
         match raw_signature:
@@ -240,5 +246,5 @@ def decode_record(data: bytes) -> SignedRecord:
                     raise DecodeError("a signature is too long")
                 signatures.append(Signature(key, suite, signature))
             case _:
-                raise DecodeError("a signature is an array of key id, suite and value")
+                raise DecodeError("a signature must be an array of key ID, suite, and value")
     return assemble(header_bytes, body or None, tuple(signatures))

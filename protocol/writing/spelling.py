@@ -145,15 +145,17 @@ def whole_pattern(
     if of_everybody and pattern == "**":
         return "*/**"
     if pattern in domains:
-        raise ConfigError(f"{pattern} is a member: write '{pattern}/**' for all of its assets")
+        raise ConfigError(
+            f"{pattern} is a member, not an asset pattern. To match all of its assets, use '{pattern}/**'."
+        )
     name = AssetName.typed_pattern(pattern, member, domains)
     try:
         # Unlike `name.id`, this is refused if the member is empty.
         return msgspec.convert(f"{name.member}/{name.path}", AssetPattern)
     except msgspec.ValidationError as exc:
         raise ConfigError(
-            f"{pattern!r:.80} is not a pattern of assets: write 'released', 'reports/*' for one level, "
-            "'reports/**' for everything below, or '*/released' for that of each member"
+            f"Invalid asset pattern {pattern!r:.80}. Use 'released' for one asset, 'reports/*' for one"
+            " level, 'reports/**' for all levels, or '*/released' for that asset from every member."
         ) from exc
 
 

@@ -36,12 +36,12 @@ Key: TypeAlias = tuple[str | int, ...]
 """Names of tables and keys, and indices in arrays of tables, from the top."""
 T = TypeVar("T")
 
-CARD: Final = "the card of a node"
+CARD: Final = "a node card"
 COALITION: Final = "a coalition file"
-POLICY: Final = "a policy"
+POLICY: Final = "a policy file"
 ROOTS: Final = "a roots file"
-TAXONOMY: Final = "a taxonomy"
-SETTINGS: Final = "the settings of a node"
+TAXONOMY: Final = "a taxonomy file"
+SETTINGS: Final = "a node settings file"
 _ROOTS: Final = frozenset({"coalition", "epoch_number", "epoch"})
 _KEYS_OF_KINDS: Final[tuple[tuple[str, frozenset[str]], ...]] = (
     (CARD, frozenset({"organization_key", "node_key"})),
@@ -125,7 +125,7 @@ class TomlDocument:
 
     def unknown_value(self, key: Key, what: str, name: str, known: Sequence[str]) -> ConfigError:
         """The error for a value that names nothing. It suggests the most similar name."""
-        return self.error(key, f"no {what} {name}; {nearest(name, known)}")
+        return self.error(key, f"unknown {what} {name}; {nearest(name, known)}")
 
     def written(self, key: Key) -> str:
         """A key as people read it: `members[1].nodes[0].key`."""
@@ -143,7 +143,7 @@ class TomlDocument:
             kinds.remove(ROOTS)
         # A file with keys of several kinds may be a wrong file of this kind: its reader names the key and its line.
         if kinds and wanted not in kinds:
-            raise ConfigError(f"{self.source}: this is {kinds[0]}, not {wanted}")
+            raise ConfigError(f"{self.source}: expected {wanted}, but this is {kinds[0]}.")
 
     def read(self, form: Any, key: Key = (), value: Any = None) -> Any:
         """Read a value, and everything in it, by its type.
@@ -172,7 +172,7 @@ class TomlDocument:
         if get_origin(plain) is tuple and fields_of(element := get_args(plain)[0]):
             if not isinstance(value, list):
                 heading = ".".join(part for part in key if isinstance(part, str))
-                raise self.error(key, f"not tables; each begins with [[{heading}]]")
+                raise self.error(key, f"expected an array of tables, each starting with [[{heading}]]")
             tables = enumerate(cast("Sequence[Any]", value))
             return tuple(self.read(element, (*key, index), table) for index, table in tables)
         try:
@@ -189,7 +189,7 @@ class TomlDocument:
 
     def _names(self, key: Key, value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise self.error(key, "not a table")
+            raise self.error(key, "expected a table")
         return cast("dict[str, Any]", value)
 
     def _require_known(
@@ -201,8 +201,9 @@ class TomlDocument:
                 raise self.unknown((*key, name), tuple(fields))
         for name, field in fields.items():
             if field.required and name not in table:
-                description = TomlFormat.of(field.form).wanted or wanted.get(name, "required")
-                raise self.error((*key, name), f"missing; it is {description}")
+                description = TomlFormat.of(field.form).wanted or wanted.get(name)
+                expected = f"; expected {description}" if description else ""
+                raise self.error((*key, name), f"required key is missing{expected}")
 
     def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:
         """Read the whole file by a schema.
@@ -234,7 +235,7 @@ class TomlDocument:
             except msgspec.ValidationError as exc:
                 if name in fields:
                     # The user chooses the names inside of a field, so the description of the field applies to them.
-                    problem = f"not {wanted[str(name)]}" if name in wanted else str(exc)
+                    problem = f"expected {wanted[str(name)]}" if name in wanted else str(exc)
                 return self._misfit((*key, name), part, part_form, wanted, problem)
         return self.error(key, problem.partition(" - at `")[0])
 
@@ -258,7 +259,9 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
     """
     data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
     if len(data) > bytes_max:
-        raise ConfigError(f"{source}: longer than {bytes_max} bytes. Is it the right file?")
+        raise ConfigError(
+            f"{source}: the file is larger than {bytes_max} bytes. Check that you specified the right file."
+        )
     decoded = decode_text(data, source)
     try:
         return TomlDocument(source, decoded.replace("\r\n", "\n"), tomllib.loads(decoded))
@@ -296,7 +299,7 @@ def with_items(document: TomlDocument, key: Key, items: Sequence[str]) -> str:
     first = (document.line_of(key) or 1) - 1
     above, rest = lines[:first], "\n".join(lines[first:])
     if rest.lstrip().startswith("["):
-        raise document.error(key, "write this table in one line, so that items can be added")
+        raise document.error(key, "cannot add items to this table; rewrite it as an inline table on one line")
     code = rest
     for token in _TOKEN.finditer(rest + "\n"):
         depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
@@ -311,7 +314,7 @@ def with_items(document: TomlDocument, key: Key, items: Sequence[str]) -> str:
                 else f" {', '.join(items)} "
             )
             return "\n".join([*above, head + added + rest[token.start() :]])
-    raise document.error(key, "write this value in brackets, so that items can be added")
+    raise document.error(key, "cannot add items to this value; rewrite it as an array in brackets")
 
 
 def decode_text(data: bytes, source: str) -> str:
@@ -328,33 +331,35 @@ def decode_text(data: bytes, source: str) -> str:
         return data.removeprefix(_BYTE_ORDER_MARK).decode()
     except UnicodeDecodeError as exc:
         line = exc.object.count(b"\n", 0, exc.start) + 1
-        raise ConfigError(f"{source}:{line}: not UTF-8 text: save the file as UTF-8") from exc
+        raise ConfigError(
+            f"{source}:{line}: the file is not valid UTF-8. Save it with UTF-8 encoding."
+        ) from exc
 
 
 def nearest(name: str, known: Sequence[str]) -> str:
     """The known name that was probably meant, or all known names."""
     near = difflib.get_close_matches(name, known, n=1)
-    return f"did you mean {near[0]}?" if near else f"there are {', '.join(known) or 'none'}"
+    return f"did you mean {near[0]}?" if near else f"valid choices: {', '.join(known) or 'none'}"
 
 
 def _syntax_problem(problem: str, text: str, source: str) -> str:
     """The error of `tomllib`, with the line, and the key at the beginning of that line."""
     at = _AT_LINE.search(problem)
     if at is None:
-        return f"{source}: not TOML: {problem}"
+        return f"{source}: invalid TOML: {problem}"
     lines = text.split("\n")
     number = int(at[1]) if at[1] else text.rstrip().count("\n") + 1
     key = _KEY.match(lines[number - 1])
     where = f"{source}:{number}: " + (f"{key[1]}: " if key is not None else "")
     reason = problem.removesuffix(at[0])
     if reason.startswith(_TWICE):
-        return f"{where}it stands in this file already, and may stand once: {reason}"
+        return f"{where}defined more than once in this file: {reason}"
     if at[3]:
-        return f"{where}not TOML: {reason}. The file ends there: was it cut off?"
+        return f"{where}invalid TOML: {reason} at the end of the file. The file may be truncated."
     sign = lines[number - 1][int(at[2]) - 1 : int(at[2])]
     # Typographic quotes and spaces look like those of TOML.
     shown = "" if sign.isascii() else f" at the character {sign!a}"
-    return f"{where}not TOML: {reason}{shown} (column {at[2]})"
+    return f"{where}invalid TOML: {reason}{shown} (column {at[2]})"
 
 
 @lru_cache(maxsize=1)
@@ -440,15 +445,15 @@ def fields_of(form: Any) -> Mapping[str, Field]:
 def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
     """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
     if isinstance(exc, DecodeError):
-        return f"not {wanted} ({exc})"
+        return f"expected {wanted}: {exc}"
     if str(exc) in f"not {wanted}":
-        return f"not {wanted}"
+        return f"expected {wanted}"
     if not isinstance(exc, msgspec.ValidationError):
         # The error of an address says how to write it.
-        return str(exc) if wanted in str(exc) else f"{exc}; it is {wanted}"
+        return str(exc) if wanted in str(exc) else f"{str(exc).removesuffix('.')}; expected {wanted}"
     near = difflib.get_close_matches(str(value), [name for name in choices if isinstance(name, str)], n=1)
     # The schema's message about a pattern does not help people.
-    return f"{value!r:.{_SHOWN_MAX}} is not {wanted}" + (f"; did you mean {near[0]}?" if near else "")
+    return f"expected {wanted}, got {value!r:.{_SHOWN_MAX}}" + (f"; did you mean {near[0]}?" if near else "")
 
 
 def _parts(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:

@@ -17,8 +17,8 @@ import msgspec
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.writing.identifiers import DIGEST_BYTES
 
-DATE: Final = "a date and time in UTC in whole seconds, e.g. 2026-03-01T12:00:00Z"
-DIGEST: Final = f"{2 * DIGEST_BYTES} hex digits in lower case"
+DATE: Final = "a UTC timestamp in whole seconds, such as 2026-03-01T12:00:00Z"
+DIGEST: Final = f"{2 * DIGEST_BYTES} lowercase hex digits"
 KEY: Final = '{ suite = "ed25519", public = "64 hex digits" }'
 _DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -66,7 +66,7 @@ def seconds_of(value: object) -> int:
         raise ValueError(f"not {DATE}")
     seconds = (value - _START) // timedelta(seconds=1)
     if seconds < 0:
-        raise ValueError("before 1970")
+        raise ValueError("the date is before 1970")
     return seconds
 
 

@@ -47,7 +47,7 @@ class VerifiedRecord(DecodedRecord[B_co]):
             LocalProtocolError: it is of another kind.
         """
         if not is_a(self, form):
-            raise LocalProtocolError(f"a record of kind {self.header.kind} was taken for {form.__name__}")
+            raise LocalProtocolError(f"expected {form.__name__}, got a record of kind {self.header.kind}")
         return self
 
 

@@ -111,8 +111,8 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
 def _require_member(core: CoalitionCore) -> None:
     member, epoch = core.identity.member, core.holdings.epoch
     if member not in epoch.members:
-        message = f"{member} has left the coalition: it is not a member of epoch {epoch.number}"
-        raise Refused("member_left", message, 409, "comity coalition show")
+        message = f"{member} has left the coalition and is not a member as of epoch {epoch.number}."
+        raise Refused("member_left", message, 409, "To list the members, run: comity coalition show")
 
 
 def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
@@ -246,8 +246,10 @@ def deciders_of(linked: LinkedIntents, asset: str) -> LinkedIntents:
     for coalition, intent in linked:
         asked = coalition.holdings.get(intent, Intent)
         if asked is None and len(linked) > 1:
-            message = "a coalition that decides on this step is not open, or does not have its intent"
-            raise Refused("governance_missing", message, 503, "comity node doctor")
+            message = "A coalition that governs this step is unavailable or does not have the step's intent."
+            raise Refused(
+                "governance_missing", message, 503, "To diagnose the problem, run: comity node doctor"
+            )
         if asked is not None and any(group.asset == asset for group in asked.body.classes):
             deciders.append((coalition, intent))
     return deciders or linked[:1]
@@ -260,7 +262,9 @@ def require_permitted(linked: LinkedIntents, place: Place) -> None:
         Refused: `not_permitted`, `not_found`.
     """
     if len(linked) > 1 and place not in joint_decision.places_of(answer(*linked[0]).outputs):
-        raise Refused("not_permitted", f"not every coalition that decides on {place[0]} has permitted it")
+        raise Refused(
+            "not_permitted", f"{place[0]} has not been permitted by every coalition that governs it."
+        )
 
 
 def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:

@@ -37,7 +37,7 @@ from comity.node.client.forms import (
     Weighed,
     WeightTerm,
 )
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
@@ -100,7 +100,7 @@ def explain_step(
         except Refused as exc:
             if exc.code != "input_without_lineage":
                 raise
-            return _deferral_for(exc, "the input first: ")
+            return _deferral_for(exc, "an input with recorded lineage")
         return replace(
             _answer(deciding, case, explain(case), reachable),
             tier=case.granted.tier,
@@ -390,8 +390,10 @@ def _joint_explanation(
 
 
 def _deferral_for(refusal: Refused, advice: str = "") -> ExplainAnswer:
-    cause = TermForm(refusal.code, message=refusal.message)
-    return ExplainAnswer("defer", causes=[cause], needs=[TermForm("input", message=advice + refusal.hint)])
+    cause = TermForm(refusal.code, message=format_clause(refusal.message))
+    return ExplainAnswer(
+        "defer", causes=[cause], needs=[TermForm("input", message=format_clause(advice, refusal.hint))]
+    )
 
 
 def _joint_outcome(

@@ -34,7 +34,10 @@ def open_exports(core: CoalitionCore, form: StepForm) -> Iterator[str]:
         subject = (
             f"{assets[0]} is an open export" if len(assets) == 1 else f"{first_of(assets)} are open exports"
         )
-        yield f"{subject}: any column leaves unless a rule knows it. To list the columns, run `{command}`"
+        yield (
+            f"{subject}, so every column is exported unless a rule matches it. To create an allowlist, run"
+            f" `{command}`."
+        )
 
 
 def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
@@ -60,8 +63,8 @@ def stop_unmatched(core: CoalitionCore, form: StepForm) -> list[TermForm]:
     for asset, sign in sorted(unmatched.items()):
         note_returned(core, ReturnedColumns(asset, [], sign=sign))
         message = (
-            f"{named_here(core, asset)} seems to leave the organization ({sign}), and no entry of the policy says"
-            f" whether it does. Run `{review_command(closing)}`"
+            f"{named_here(core, asset)} looks like an export ({sign}), but no policy entry specifies whether"
+            f" it is one. Run `{review_command(closing)}`"
         )
         causes.append(TermForm("export_unplaced", {"asset": asset}, message=message))
     return causes

@@ -302,11 +302,12 @@ def withdraw(core: CoalitionCore, intent: bytes) -> WithdrawalAnswer:
     """
     tracked = core.requester.tracked(intent)
     if tracked is None:
-        raise Refused("not_found", f"this node has no open intent {intent.hex()[:16]}", 404)
+        raise Refused("not_found", f"This node has no pending intent with the ID {intent.hex()[:16]}.", 404)
     if tracked.standing not in UNDECIDED:
         raise Refused(
             "intent_decided",
-            f"the intent {intent.hex()[:16]} is {tracked.standing}, and only an undecided intent can be withdrawn",
+            f"Intent {intent.hex()[:16]} is already {tracked.standing}. Only undecided intents can be"
+            " withdrawn.",
         )
     back = Revocation(salt=NO_SALT, reason="withdrawn")
     record = core.identity.author.write("revocation", back, core.clock.now(), subject=(intent,))

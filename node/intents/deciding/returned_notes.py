@@ -40,7 +40,7 @@ def note_returned(core: CoalitionCore, form: ReturnedColumns) -> ReturnedColumns
     """
     asset = asset_id(core, form.asset)
     if not has_form(asset, AssetId):
-        raise Refused("form_invalid", f"asset: {form.asset!r:.80} is not the name of an asset", 422)
+        raise Refused("form_invalid", f"Invalid asset name {form.asset!r:.80}.", 422)
     if not is_of_interest(core, asset, form.sign):
         return ReturnedColumns(asset, [])
     names = [name for name in form.columns[:COLUMNS_MAX] if 0 < len(name) <= COLUMN_CHARS_MAX]

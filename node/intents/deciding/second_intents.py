@@ -35,11 +35,11 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
     outputs = {group.asset for group in groups}
     if not all(may_begin(*linked, form.run) for linked in first):
-        raise Refused("permit_of_another_run", "follows: this run has not asked for that intent")
+        raise Refused("permit_of_another_run", "The intent in `follows` was not requested by this run.")
     if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
-        raise Refused("form_invalid", "follows: that intent has other outputs", 422)
+        raise Refused("form_invalid", "The intent in `follows` has different outputs.", 422)
     if not dict(first).keys() >= {part.core for part in parts}:
-        raise _rerun_refusal("another coalition decides on the step now")
+        raise _rerun_refusal("The step is now governed by an additional coalition.")
     read = {slot for linked in first for slots in crossed_by(*linked).values() for slot in slots}
     read |= {
         (core.identity.member, group.asset, item.partition, item.generation)
@@ -49,7 +49,7 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     for share in (part.form for part in parts if isinstance(part.form, Share)):
         if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
             _, asset, _, _ = min(newer)
-            raise _rerun_refusal(f"{asset} has got a new version since the step read it")
+            raise _rerun_refusal(f"A new version of {asset} was materialized after the step read it.")
     coalition, intent = first[0]
     if (row := coalition.store.intent(intent)) is not None:
         state = replace(decode_state(row.state), later_copies=form.column_copies)
@@ -57,7 +57,7 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
 
 
 def _rerun_refusal(why: str) -> Refused:
-    return Refused("input_without_lineage", why, 409, "run the step again")
+    return Refused("input_without_lineage", why, 409, "Run the step again.")
 
 
 def continued(

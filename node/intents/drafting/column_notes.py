@@ -175,7 +175,13 @@ def _notes(
             try:
                 notes.append(msgspec.convert(fields, ColumnNote))
             except msgspec.ValidationError as exc:
-                message = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
-                hint = "write a class in lower-case letters, digits and _, as in personal"
+                message = (
+                    f"Invalid name or classes {classes!r:.80} for the column {form.name!r:.80} of {asset}:"
+                    f" {exc}"
+                )
+                hint = (
+                    "Class names can contain only lowercase letters, digits, and underscores, as in"
+                    " `personal`."
+                )
                 raise Refused("form_invalid", message, 422, hint) from exc
     return tuple(notes)

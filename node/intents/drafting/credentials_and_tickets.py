@@ -72,10 +72,10 @@ def _decode_tickets(text: str) -> list[SignedRecord]:
     try:
         data = base64.b64decode(text, validate=True)
         if len(data) > RECORD_BYTES_MAX:
-            raise DecodeError("too long")
+            raise DecodeError("the ticket is too large")
         return tickets_in(data)
     except (ValueError, DecodeError) as exc:
-        raise Refused("ticket_unreadable", f"the launch ticket is not a record: {exc}", 422) from exc
+        raise Refused("ticket_unreadable", f"The launch ticket is not a valid record: {exc}", 422) from exc
 
 
 def _ticket_for(core: CoalitionCore, text: str) -> SignedRecord | None:
@@ -102,11 +102,17 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
         return None
     if record.header.kind != "launch_ticket":
         raise Refused(
-            "ticket_unreadable", f"a record of kind {record.header.kind} is not a launch ticket", 422
+            "ticket_unreadable",
+            f"Expected a launch ticket, but got a record of kind {record.header.kind}.",
+            422,
         )
     admission = core.admit([record])
     if admission.rejected or admission.parked:
-        reason = str(admission.rejected[0][1]) if admission.rejected else "its credential is not known here"
+        reason = (
+            str(admission.rejected[0][1])
+            if admission.rejected
+            else "This node does not have the credential that signed the launch ticket."
+        )
         raise Refused("ticket_unverified", reason, 422)
     verified = core.holdings.get(record.id, LaunchTicket)
     if verified is not None and not verified.body.run:
@@ -114,9 +120,11 @@ def ticket_of(core: CoalitionCore, text: str, run: RunReference) -> SignedRecord
         if first is not None and first != run.run:
             raise Refused(
                 "ticket_used",
-                f"the launch ticket was used for run {first} already",
-                hint="a ticket is for one run: launch the run anew with `comity launch`, or remove the tag"
-                " comity/ticket",
+                f"The launch ticket was already used for run {first}.",
+                hint=(
+                    "A ticket is valid for only one run. Start a new run with `comity launch`, or remove"
+                    " the comity/ticket tag."
+                ),
             )
     return record
 
@@ -135,26 +143,27 @@ def credential_of(core: CoalitionCore, form: StepForm, defaults: Defaults) -> Ve
         home = f" --home {word(core.home.absolute())}" if core.home is not None else ""
         raise Refused(
             "credential_missing",
-            f"the node's credential for automation{_in_coalition(core)} expired on {date_of(last.body.not_after)}",
+            f"The node's automation credential{_in_coalition(core)} expired on"
+            f" {date_of(last.body.not_after)}.",
             422,
-            f"renew it on the node's machine: comity renew{home}",
+            f"To renew it, run this on the node's machine: comity renew{home}",
         )
     if wanted is None:
         raise Refused(
             "credential_missing",
-            "the step names no credential and this node has no automation credential for production"
-            + _in_coalition(core),
+            "The step does not specify a credential, and this node has no automation credential"
+            f" for production{_in_coalition(core)}.",
             422,
-            f"issue one: comity credential issue{_coalition_option(core)} --kind automation --node-key --subject NAME"
-            " --class CLASS; a run of a preview has to name the preview's credential",
+            f"Issue one with `comity credential issue{_coalition_option(core)} --kind automation --node-key"
+            " --subject NAME --class CLASS`. A preview run must specify the preview's credential.",
         )
     record = core.holdings.get(wanted, Credential)
     if record is None:
         raise Refused(
             "credential_unknown",
-            f"this node holds no credential {wanted.hex()[:16]}",
+            f"This node has no credential with the ID {wanted.hex()[:16]}.",
             422,
-            "`comity credential list` shows the credentials that it holds",
+            "To see the available credentials, run `comity credential list`.",
         )
     require_confirmed(core, record.id)
     return record
@@ -182,9 +191,9 @@ def _counterpart(core: CoalitionCore, credential: bytes) -> bytes:
         where = holder if same else core
         raise Refused(
             "credential_missing",
-            f"{wanted.subject} has no credential in force{_in_coalition(where)}",
+            f"{wanted.subject} has no active credential{_in_coalition(where)}.",
             422,
-            f"give the same subject and key one: {_issue_command(where, named)}",
+            f"Issue one for the same subject and key: {_issue_command(where, named)}",
         )
     return max(
         same, key=lambda credential: (credential.header.at, credential.header.number, credential.id)
@@ -225,9 +234,9 @@ def _credential_named(core: CoalitionCore, text: str) -> bytes:
         name = word(text.removeprefix(PREVIEW))
         raise Refused(
             "credential_missing",
-            f"this node has no credential in force for {text!r:.80}{_in_coalition(core)}",
+            f"This node has no active credential for {text!r:.80}{_in_coalition(core)}.",
             422,
-            f"the preview has ended or was never started: comity preview start {name}{_coalition_option(core)}"
-            " --class CLASS",
+            "The preview has ended or was never started. To start it, run: comity preview start"
+            f" {name}{_coalition_option(core)} --class CLASS",
         )
     return credential

@@ -31,7 +31,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import carried_from, lets_enter, recognitions_in
 from comity.node.facts.assets import governance_in
-from comity.node.facts.record_limits import upgrade_hint
+from comity.node.facts.record_limits import suggest_upgrade
 from comity.node.facts.sealing import seals
 from comity.node.facts.stricter_rules import require_up_to_date
 from comity.node.intents.drafting.column_notes import copies_counted, with_copied_sources
@@ -90,8 +90,10 @@ def shares_of(step: Division, defaults: Defaults) -> dict[CoalitionCore, Share]:
         shares = {core: border.share(core, whole) for core in step.deciders}
         if not border.foresee(shares, defaults):
             return shares
-    message = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
-    raise Refused("crossing_not_possible", message, 422, "run it in smaller parts: fewer assets in one step")
+    message = f"Data in this step is transferred between coalitions more than {ROUNDS_MAX} times in a row."
+    raise Refused(
+        "crossing_not_possible", message, 422, "Split the step into smaller steps with fewer assets."
+    )
 
 
 class _StepCrossings:
@@ -202,7 +204,7 @@ class _StepCrossings:
 
 def _require_lineage(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> None:
     if (unmet := next(unmet_by(Request("read", core, [(core, version)])), None)) is not None:
-        hint = unmet.hint or f"comity why {word(version.body.asset)}"
+        hint = unmet.hint or f"For details, run: comity why {word(version.body.asset)}"
         raise Refused(unmet.cause.code, unmet.cause.in_words(), unmet.status, hint)
 
 
@@ -276,7 +278,11 @@ def _foreseen_outputs(core: CoalitionCore, share: Share, defaults: Defaults) -> 
         needs = union(*(judged.outcome.needs for judged in judgement.classes))
         judgement = judge(replace(case, granted=supposing(needs)))
     if isinstance(judgement, Fault):
-        raise Refused("crossing_not_possible", f"{core.name} cannot judge the step: {judgement.code}", 503)
+        raise Refused(
+            "crossing_not_possible",
+            f"The coalition {core.name} cannot evaluate the step ({judgement.code}).",
+            503,
+        )
     for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
         # The weight changes with time, and an equal step has to find its intent again.
         state = msgspec.structs.replace(with_obligations(judged.state, judged.outcome.obligations), weight=0)
@@ -308,7 +314,10 @@ def _merge_across_coalitions(parts: Sequence[_Batch]) -> _Batch:
         restrictions=union(*(state.restrictions for state in states)),
     )
     if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
-        message = f"{parts[0].slots[0][1]} has more than {TERMS_MAX} owners, classes or restrictions in its coalitions"
+        message = (
+            f"{parts[0].slots[0][1]} has more than {TERMS_MAX} owners, classes, or restrictions across its"
+            " coalitions."
+        )
         raise Refused("crossing_not_possible", message, 422)
     names = {name for part in parts for name in part.columns}
     columns = {name: frozenset(key for part in parts for key in part.columns.get(name, ())) for name in names}
@@ -362,9 +371,10 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
     if core.holdings.edition < Edition.THIRD:
         raise Refused(
             "crossing_not_possible",
-            f"{asset} is derived from data that {core.name} has no record of, and its rules cannot take them in yet",
+            f"{asset} is derived from data that {core.name} has no record of, and that coalition does not"
+            " support importing data yet.",
             409,
-            upgrade_hint(core.name),
+            suggest_upgrade(core.name),
         )
     if any(PERIOD in term.parameters for batch in data for term in batch.state.restrictions):
         require_periods_known(core)
@@ -381,11 +391,14 @@ def _require_agreed(core: CoalitionCore, asset: str, purpose: str, data: Sequenc
         seats = (other.name for other in core.coalitions if owner in other.holdings.epoch.members)
         raise Refused(
             "crossing_not_agreed",
-            f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}"
-            + (f". The same holds for {', '.join(others)}" if others else ""),
+            (
+                f"{asset} is derived from data owned by {owner}, which has not consented to"
+                f" transferring it to {core.name}."
+            )
+            + (f" Consent is also missing from {', '.join(others)}." if others else ""),
             409,
-            f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
-            f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+            f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
+            f" {word(asset)} --coalition {word(next(seats, 'NAME'))}",
         )
 
 
@@ -398,9 +411,10 @@ def _require_sealed(core: CoalitionCore, asset: str, data: Sequence[_Batch]) -> 
         if seals(lower, batch.slots[0][1], vouched.state) and not seals(core, asset, inherited_from):
             raise Refused(
                 "crossing_not_possible",
-                f"{asset} is derived from data that {lower.name} seals, and {core.name} does not seal it",
+                f"{asset} is derived from data that is sealed in {lower.name}, but the policy of {core.name}"
+                " does not seal it.",
                 409,
-                f"have the members of {core.name} add its data class to `sealed` in their policy",
+                f"Ask the members of {core.name} to add the asset's data class to `sealed` in their policy.",
             )
 
 
@@ -420,15 +434,25 @@ def _require_agreed_below(core: CoalitionCore, owner: str, to: Destination, data
                 _require_lineage(*version)
             lacks = (examiner.voucher_lacking(ids, owner) for examiner, ids in asked)
             if lack := next(filter(None, lacks), None):
-                text = f"{to.asset} needs the vouchers behind its inputs: {cause_form(lack.cause).in_words()}"
-                raise Refused("crossing_not_agreed", text, 409, f"comity cause {lack.cause.code}")
-            copy_first = f"to pool above {core.name}, first give all members there a copy of your own input. Otherwise "
+                text = (
+                    f"{to.asset} requires valid vouchers for its inputs: {cause_form(lack.cause).in_words()}"
+                )
+                raise Refused(
+                    "crossing_not_agreed", text, 409, f"For details, run: comity cause {lack.cause.code}"
+                )
+            copy_first = (
+                f"To combine data in a coalition that recognizes {core.name}, first give every member there"
+                " a copy of your own input. Otherwise, the transfer needs consent. "
+            )
             raise Refused(
                 "crossing_not_agreed",
-                f"{to.asset} is derived from data of the recognised coalition {owner}, and no voucher in force says"
-                f" that their owners agree to a crossing into {core.name}",
+                f"{to.asset} is derived from data from the recognized coalition {owner}, but no active"
+                f" voucher confirms that the data's owners consent to transferring it to {core.name}.",
                 409,
                 (copy_first if any(core in carried_from(holder) for holder in held) else "")
-                + "have these owners in their coalition, and you in the one that recognises it, run: comity transition"
-                f" publish --type cross --to {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME",
+                + (
+                    "The owners must run this command in their coalition, and you must run it in the"
+                    " coalition that recognizes theirs: comity transition publish --type cross --to"
+                    f" {core.coalition.hex()} --asset {word(to.asset)} --coalition NAME"
+                ),
             )

@@ -148,7 +148,7 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
     covering = {asset: _covering_coalitions(cores, asset, output) for asset, output in step.outputs.items()}
     covered = set[CoalitionCore]().union(*covering.values())
     if covered.isdisjoint(present):
-        _require_present(covered, present, "covers the step")
+        _require_present(covered, present, "governs this step")
         return step
     _require_not_dismissed(covered)
     above = [core for core in present if all(map(governance_in(core).governs, step.outputs))]
@@ -158,7 +158,7 @@ def divided(cores: Sequence[CoalitionCore], form: StepForm, realm: str) -> Divis
     for asset, output in step.outputs.items():
         before = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
         heard[asset] = set[CoalitionCore]().union(*before)
-        _require_present(heard[asset], present, f"has members that own data which {asset} is derived from")
+        _require_present(heard[asset], present, f"has members that own data upstream of {asset}")
         deciders[asset] = heard[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
     otherwise = [core for core in present if core.is_alone] + [core for core in present if core in covered]
@@ -199,7 +199,7 @@ def _outputs(core: CoalitionCore, form: StepForm, inputs: frozenset[str]) -> dic
         return {asset: outputs[asset] for asset in order}
     except CycleError as exc:
         raise Refused(
-            "intent_unwritable", f"assets depend on each other: {', '.join(exc.args[1])}", 422
+            "intent_unwritable", f"These assets have a circular dependency: {', '.join(exc.args[1])}.", 422
         ) from exc
 
 
@@ -231,8 +231,11 @@ def _owners_coalitions(versions: Iterable[Version], above: Sequence[CoalitionCor
         }
         for owner, seats in version.seats().items():
             if not seats:
-                text = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
-                raise Refused("owner_departed", text, 409, "join the coalition again that the data came from")
+                text = (
+                    f"{owner} owns data in {version.slot[1]}, but this node no longer shares a coalition"
+                    " with it and cannot request its consent."
+                )
+                raise Refused("owner_departed", text, 409, "Rejoin the coalition that the data came from.")
             heard.update(core for core in seats if core not in left)
     return heard
 
@@ -255,19 +258,23 @@ def _require_certified(cores: Iterable[CoalitionCore]) -> None:
     for core in cores:
         if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
             message = (
-                f"the coalition {core.name} decides on the step, and is out: this node's certificate in it"
-                " ended"
+                f"The coalition {core.name} governs this step but is unavailable, because this node's"
+                " certificate for it expired"
             )
-            raise Refused(OUT, f"{message} on {date_of(ends)}", 503, "run `comity renew`")
+            raise Refused(OUT, f"{message} on {date_of(ends)}.", 503, "Run `comity renew`.")
 
 
 def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
     """Other members must not be able to take their rules off a step without anybody here noticing it."""
     for core in covering:
         if core.coalitions.has_dismissed(core):
-            message = f"the coalition {core.name} covers the step, and has dismissed this organization"
+            message = (
+                f"This step is governed by the coalition {core.name}, which has removed your organization."
+            )
             leave = f"comity coalition leave --at-once --coalition {core.coalition.hex()[:16]}"
-            raise Refused("member_left", message, 409, f"to go on without its rules: {leave}")
+            raise Refused(
+                "member_left", message, 409, f"To continue without that coalition's rules, run: {leave}"
+            )
 
 
 def _require_present(needed: Iterable[CoalitionCore], present: Sequence[CoalitionCore], because: str) -> None:
@@ -275,7 +282,8 @@ def _require_present(needed: Iterable[CoalitionCore], present: Sequence[Coalitio
     if gone:
         raise Refused(
             "member_left",
-            f"the coalition {gone[0]} {because}, and this organization takes no part in it any more",
+            f"The coalition {gone[0]} {because}, but your organization is no longer part of it.",
             409,
-            "comity coalition list. Own assets can move under a policy of another coalition",
+            "Run `comity coalition list` to see your coalitions. You can move your own assets to a policy"
+            " in another coalition.",
         )

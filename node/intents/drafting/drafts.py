@@ -293,7 +293,9 @@ def _has_outside_readers(core: CoalitionCore) -> bool:
 def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
     """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
     if form.continues and not continues(form.run, form.continues):
-        raise Refused("form_invalid", f"run {form.run[:64]} does not go on for {form.continues[:64]}", 422)
+        raise Refused(
+            "form_invalid", f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}.", 422
+        )
     step, job = form.step, form.job
     if _has_outside_readers(core):
         # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
@@ -394,7 +396,7 @@ def _parents_first(slots: list[_ClassKey], origins: Mapping[str, _Origins]) -> l
     try:
         order = {asset: place for place, asset in enumerate(TopologicalSorter(above).static_order())}
     except CycleError as exc:
-        raise ValueError(f"assets depend on each other: {', '.join(exc.args[1])}") from exc
+        raise ValueError(f"these assets have a circular dependency: {', '.join(exc.args[1])}") from exc
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
@@ -420,9 +422,12 @@ def _require_partitions(asset: str, partitions: list[str]) -> None:
             for partition in partitions:
                 _require_partitions(asset, [partition])
         bound = (
-            "a record names one in at most 255 characters, without line breaks and others that are not seen"
+            "A partition key must be at most 255 characters, with no line breaks or other invisible"
+            " characters."
         )
-        raise Refused("form_invalid", f"partition {partitions[0][:80]!r} of {asset}: {bound}", 422) from exc
+        raise Refused(
+            "form_invalid", f"Invalid partition {partitions[0][:80]!r} for {asset}. {bound}", 422
+        ) from exc
 
 
 def _items(core: CoalitionCore, asset: str, partitions: list[str], realm: str) -> tuple[Item, ...]:
@@ -448,10 +453,10 @@ def _inputs(core: CoalitionCore, form: StepForm, realm: str) -> tuple[bytes, ...
         require_up_to_date(core, asset, partition, realm, kept)
         slot = f"partition {partition!r} of {asset}" if partition else asset
         others = sorted({name for name, _ in missing} - {asset})
-        also = f", nor of {first_of(others)}" if others else ""
+        also = f" or for {first_of(others)}" if others else ""
         raise Refused(
             "input_without_lineage",
-            f"this node has no record of how {slot} was made{also}",
+            f"This node has no materialization record for {slot}{also}.",
             409,
             input_hint(core, asset, realm, partition, others),
         )

@@ -16,7 +16,7 @@ from typing import Final, Literal, TypeAlias
 from comity.attestation.judgement.case import AssumedNeeds, Fault, Judgement
 from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.causes_shown import causes_shown
@@ -98,7 +98,9 @@ def way_for_all(shares: Mapping[CoalitionCore, StepForm], defaults: Defaults) ->
     if not ways:
         names = " and ".join(core.name for core in shares)
         raise Refused(
-            "way_not_possible", f"the policies of {names} name no common execution mode for the purpose", 409
+            "way_not_possible",
+            f"The policies of {names} have no execution mode in common for this purpose.",
+            409,
         )
     if len(ways) == 1:
         return ways[0]
@@ -135,7 +137,9 @@ def _drafts(
         except Refused as exc:
             if exc.code != "input_without_lineage" or (way == ways[-1] and not drafts):
                 raise
-            lacking[way] = WayTried(way, "defer", causes=[TermForm(exc.code, message=exc.message)])
+            lacking[way] = WayTried(
+                way, "defer", causes=[TermForm(exc.code, message=format_clause(exc.message))]
+            )
     return drafts, lacking
 
 
@@ -164,14 +168,15 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     unfit = () if all(output.samples for output in form.outputs) else ("sampled",)
     ways = least_harmful_first(way for way in serving.difference(unfit) if able or way == "staged")
     if not ways:
-        served = ", ".join(sorted(serving)) or "no execution mode that all policies name"
+        served = ", ".join(sorted(serving)) or "modes that every policy lists (currently none)"
         raise Refused(
             "way_not_possible",
-            f"the purpose {purpose} allows only {served}, and this step cannot work in any of these execution modes",
+            f"This step does not support any execution mode allowed for the purpose {purpose}. Allowed"
+            f" modes: {served}.",
             409,
-            "ask for a purpose that is served by `staged`, or give the outputs an IO manager that keeps results "
-            "apart. A step with an external effect can only work directly, and an output that is not a table has no "
-            "sample",
+            "Use a purpose that allows `staged`, or give the outputs an IO manager that can isolate"
+            " results. A step with an external effect supports only `staged`, and only table outputs can be"
+            " sampled.",
         )
     return ways
 

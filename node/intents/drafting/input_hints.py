@@ -17,8 +17,9 @@ def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
         return ""
     name = word(named_here(core, asset))
     return (
-        f"it is in audit mode, so its versions have no lineage. Enforce it first, with `comity audit-mode end {name}`."
-        f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or materialize it again"
+        "The asset is in audit mode, so its versions have no lineage. Start enforcing it with `comity"
+        f" audit-mode end {name}`. Then materialize it again, or adopt its existing data with `comity adopt"
+        f" {name} --file FILE`."
     )
 
 
@@ -32,17 +33,26 @@ def input_hint(
     known = [head.partition for head in standing_heads(core, asset, realm=realm)]
     if known:
         listed = first_of([repr(key) for key in known])
-        first = "; materialize this one under governance first" if partition else ""
-        return f"known partitions are {listed}{first}"
+        first = " Materialize the missing partition in a governed step first." if partition else ""
+        return f"The known partitions are {listed}.{first}"
     if is_previewed(core, asset):
-        return "it was materialized only in a preview, which nobody else reads: materialize it in production"
+        return (
+            "The asset was materialized only in a preview, which other environments cannot read."
+            " Materialize it in production."
+        )
     if core.holdings.epoch.writer_of(asset) is None:
-        return "its writer has left the coalition: have the members admit it again, or use other inputs"
+        return (
+            "The member that writes this asset has left the coalition. Readmit that member, or use"
+            " different inputs."
+        )
     if core.holdings.epoch.writer_of(asset) != core.identity.member:
-        return "start the node of its writer, or have the writer materialize it under governance"
+        return (
+            "Ask the member that writes this asset to start its node or to materialize the asset in a"
+            " governed step."
+        )
     own = [name for name in (asset, *others) if core.holdings.epoch.writer_of(name) == core.identity.member]
     name = word(",".join(named_here(core, name) for name in own))
     return (
-        "materialize it in a governed step first; a Dagster project can also bring its data in with `comity adopt"
-        f" {name} --file FILE`"
+        "Materialize the asset in a governed step first. In a Dagster project, you can instead adopt its"
+        f" existing data with `comity adopt {name} --file FILE`."
     )

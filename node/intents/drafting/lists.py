@@ -18,7 +18,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.lists import applied_to, lists_named, require_lists, unrecorded
-from comity.node.facts.record_limits import upgrade_hint
+from comity.node.facts.record_limits import suggest_upgrade
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.drafts import assets_made
@@ -102,8 +102,11 @@ def require_periods_known(core: CoalitionCore) -> None:
         Refused: `crossing_not_possible`.
     """
     if core.holdings.edition < Edition.FOURTH:
-        text = f"a rule with `{PERIOD}` applies to these data, and the rules of {core.name} cannot put them out of date"
-        raise Refused("crossing_not_possible", text, 409, upgrade_hint(core.name))
+        text = (
+            f"A rule with `{PERIOD}` applies to this data, but {core.name} does not support withdrawal"
+            " periods yet."
+        )
+        raise Refused("crossing_not_possible", text, 409, suggest_upgrade(core.name))
 
 
 def require_lists_of_step(

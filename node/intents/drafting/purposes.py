@@ -52,17 +52,18 @@ def require_purpose(
     if not purpose:
         raise Refused(
             "purpose_missing",
-            "the step names no purpose and the node has no default",
+            "The step does not specify a purpose, and the node has no default purpose.",
             422,
-            "name one: `comity/purpose` of an asset or job, or govern(defs, purpose=...) in Dagster, purpose=... of"
-            " comity.step, --purpose NAME in commands, or `purpose` in node.toml",
+            "In Dagster, set `comity/purpose` on the asset or job, or use govern(defs, purpose=...)."
+            " Elsewhere, pass purpose=... to comity.step or --purpose NAME to the command. To set a"
+            " default, add `purpose` to node.toml.",
         )
     try:
         msgspec.convert(purpose, Code, strict=True)
     except msgspec.ValidationError as exc:
         message = (
-            f"{purpose!r:.80} is not a purpose: write lower-case letters, digits and underscores, as the policy "
-            "names it"
+            f"Invalid purpose {purpose!r:.80}. Use the name from the policy, which contains only lowercase"
+            " letters, digits, and underscores."
         )
         raise Refused("form_invalid", message, 422) from exc
     known = sorted(_purposes_named(core))
@@ -74,9 +75,10 @@ def require_purpose(
     near = difflib.get_close_matches(purpose, known, n=1)
     raise Refused(
         "purpose_unknown",
-        f"no policy{of} names the purpose {purpose}"
-        + (f": did you mean {near[0]}?" if near else f"; there are {first_of(known)}"),
+        f"The purpose {purpose} is not defined in any policy{of}."
+        + (f" Did you mean {near[0]}?" if near else f" Available purposes: {first_of(known)}."),
         422,
-        "correct it where it is set: `comity/purpose` of the asset, job or run, purpose=... of govern or comity.step,"
-        " --purpose or `purpose` in node.toml. A new purpose is a [[purposes]] entry of the policy",
+        "Fix the purpose where it is set: `comity/purpose` on the asset, job, or run; purpose=... in govern"
+        " or comity.step; --purpose; or `purpose` in node.toml. To define a new purpose, add a [[purposes]]"
+        " entry to the policy.",
     )

@@ -89,8 +89,8 @@ def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> li
     realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
     if len({realm for realm, _ in realms}) > 1:
         listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
-        message = f"the credentials of the step are for different environments: {listed}"
-        raise Refused("realm_mixed", message, 409, "`comity credential list` shows them")
+        message = f"The step's credentials are for different environments: {listed}."
+        raise Refused("realm_mixed", message, 409, "To review them, run `comity credential list`.")
     # An intent is found again only by a step that is equal in all of its coalitions.
     equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
     drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)

@@ -21,7 +21,7 @@ from comity.attestation.judgement.inherited_classes import labels_of
 from comity.attestation.judgement.judge import judge
 from comity.node.client.column_forms import ContactColumns
 from comity.node.client.forms import StepForm, TermForm
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id
 from comity.node.facts.audit_mode_outcomes import (
@@ -68,8 +68,8 @@ COLUMNS_KEPT_MAX: Final = 1_024
 RUNS_COUNTED_MAX: Final = 10_000
 """Assets and reasons of recent runs that are remembered, so that a retry counts nothing twice."""
 _STORE: Final = (
-    "give the asset GovernedFilesIOManager or GovernedDuckDBIOManager: they can restore the version before, and keep"
-    " results apart"
+    "use GovernedFilesIOManager or GovernedDuckDBIOManager for the asset, since they can roll back to the"
+    " previous version and isolate results"
 )
 
 
@@ -196,7 +196,7 @@ def _reasons_by_asset(
                 judged = {asset: _with_advice(reasons, other[asset]) for asset, reasons in judged.items()}
     except Refused as exc:
         outcome = "defer" if exc.code in WAITING else "refuse"
-        cause = TermForm(exc.code, message=exc.message[:WORDS_MAX])
+        cause = TermForm(exc.code, message=format_clause(exc.message)[:WORDS_MAX])
         common.append(Seen(outcome, cause, hint=exc.hint[:WORDS_MAX]))
     inputs = sorted(observed)[:INPUTS_KEPT_MAX]
     in_own_store = {asset_id(core, output.asset) for output in form.outputs if not output.isolates}
@@ -274,7 +274,8 @@ def _judge_assets(
     ]
     if chosen.way != "staged":
         message = (
-            f"its purpose uses the execution mode {chosen.way}: no reader of the asset would see the result"
+            f"its purpose uses the execution mode {chosen.way}, so the result would not be visible to the"
+            " asset's readers"
         )
         common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
     reads_governed = is_governed(core, replace(form, outputs=[]))

@@ -20,7 +20,7 @@ from comity.node.client.launch_forms import (
     LaunchForm,
     RunStanding,
 )
-from comity.node.client.problems import Refused
+from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.evidence import has_device
 from comity.node.facts.step_answers import PERMITTED, UNGOVERNED, UNSETTLED
@@ -113,12 +113,16 @@ def basis_of(core: CoalitionCore, written: Draft) -> bytes:
 def require_bounds(form: LaunchForm) -> None:
     """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
     if len(form.steps) > LAUNCHED_STEPS_MAX:
-        raise Refused("form_invalid", f"steps: at most {LAUNCHED_STEPS_MAX}", 422)
+        raise Refused("form_invalid", f"`steps` can have at most {LAUNCHED_STEPS_MAX} entries.", 422)
     if len(form.later) > LAUNCHED_LATER_MAX:
-        raise Refused("form_invalid", f"later: at most {LAUNCHED_LATER_MAX}", 422)
+        raise Refused("form_invalid", f"`later` can have at most {LAUNCHED_LATER_MAX} entries.", 422)
     for unit in (*form.steps, *form.later):
         if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
-            raise Refused("form_invalid", f"{unit.step[:64]}: at most {ITEMS_MAX} outputs and inputs", 422)
+            raise Refused(
+                "form_invalid",
+                f"The step {unit.step[:64]} can have at most {ITEMS_MAX} outputs and {ITEMS_MAX} inputs.",
+                422,
+            )
 
 
 def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
@@ -168,7 +172,10 @@ def submit_unit(
         term = TermForm(
             "refused_before",
             {"until": known.until},
-            message="an equal step was refused before; it is asked for again later, or when its evidence changes",
+            message=(
+                "an identical step was refused earlier, so it will not be put to another vote until later"
+                " or until its evidence changes"
+            ),
         )
         return replace(refusal, causes=[*refusal.causes, term])
     except Refused as exc:
@@ -225,5 +232,4 @@ def standing_of(core: CoalitionCore, run: str) -> RunStanding:
 
 
 def _refusal_as_cause(exc: Refused) -> TermForm:
-    message = f"{exc.message}; {exc.hint}" if exc.hint else exc.message
-    return TermForm(exc.code, message=message)
+    return TermForm(exc.code, message=format_clause(exc.message, exc.hint))

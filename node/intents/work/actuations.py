@@ -91,7 +91,7 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
         Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
+        raise Refused("form_invalid", f"`also` can have at most {STARTED_TOGETHER_MAX} versions.", 422)
     requested = (form, *form.also)
     for output in requested:
         _require_seal_of_start(output)
@@ -122,7 +122,9 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
 def _require_seal_of_start(form: ActuationForm) -> None:
     """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
     if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
-        raise Refused("form_invalid", "seal: it is not the one that came with the start", 422)
+        raise Refused(
+            "form_invalid", "`seal` does not match the seal that was issued when the step started.", 422
+        )
 
 
 def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[PermittedIntent], str]:
@@ -150,8 +152,12 @@ def _require_salt(
     if any(candidate.recorded is None for candidate in candidates):
         raise Refused(
             "salt_needed",
-            f"{asset} is sealed or under each_version, and its digest is not salted: members could confirm a guess",
-            hint="return a table, upgrade Comity in the step's environment, and run the step again",
+            f"{asset} is sealed or covered by each_version, but its digest is not salted, so other members"
+            " could use the digest to confirm a guess about its content.",
+            hint=(
+                "Make sure that the step returns a table, upgrade Comity in the step's environment, and run"
+                " the step again."
+            ),
         )
 
 
@@ -165,7 +171,7 @@ def _twin_starts(
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
     first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
     if first_start is None:
-        raise Refused("start_unknown", "no such start of this intent", 404)
+        raise Refused("start_unknown", "This intent has no start record with that ID.", 404)
     starts = only(Start, reversed(work_on(core, intent)))
     wanted = (first_start.body.asset, first_start.body.run.run)
     return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
@@ -252,9 +258,13 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
     """
     asset, _, permit, intent = _work_of(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
-        raise Refused("not_permitted", "a dry run is verified and discarded: it commits nothing")
+        raise Refused(
+            "not_permitted", "A dry run cannot commit a version. Its output is verified and then discarded."
+        )
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
-        raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
+        raise Refused(
+            "not_permitted", f"{asset} is a temporary query extract and cannot be recorded as a version."
+        )
     needs_seal = any(output.group.asset == asset for output in sealed_outputs(core, intent.body, permit.body))
     under_permit = core.holdings.under(permit.id)
     filled = promoted_partitions(under_permit, permit.id, asset)
@@ -272,10 +282,13 @@ def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats:
             if recorded is None or not _is_same_version(form, recorded.body):
                 recorded = None
                 if form.partition in filled:
-                    raise Refused("permit_used", "something was written under this permit already")
+                    raise Refused("permit_used", "This permit was already used to write this output.")
                 require_free_slot(core, intent, asset, form.partition)
                 if needs_seal and not form.seal:
-                    raise Refused("store_not_sealing", f"policy seals {asset}, and this version is in clear")
+                    raise Refused(
+                        "store_not_sealing",
+                        f"The policy requires {asset} to be sealed, but this version is unencrypted.",
+                    )
                 if not is_cleared:
                     clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
                     is_cleared = True
@@ -406,7 +419,7 @@ def _discard_records(
     """
     asset, started, permit, _ = work = _work_of(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
-        raise Refused("permit_used", "something was written under this permit already")
+        raise Refused("permit_used", "This permit was already used to write this output.")
     if repeats:
         for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
             if version.body.start != started.id or not _is_same_version(form, version.body):
@@ -438,13 +451,13 @@ def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
     asset = asset_id(core, form.asset)
     started = core.holdings.get(id_in_form(form.start, "start"), Start)
     if started is None or started.body.intent != intent_id:
-        raise Refused("start_unknown", "no such start of this intent", 404)
+        raise Refused("start_unknown", "This intent has no start record with that ID.", 404)
     permit = core.holdings.get(started.body.permit, Permit)
     intent = core.holdings.get(intent_id, Intent)
     if permit is None or intent is None or started.body.asset != asset:
-        raise Refused("start_unknown", "the start is of another asset", 409)
+        raise Refused("start_unknown", "The start record is for a different asset.", 409)
     if not started.body.covers(form.partition):
-        raise Refused("start_unknown", "the start is of another partition", 409)
+        raise Refused("start_unknown", "The start record is for a different partition.", 409)
     return _Work(asset, started, permit, intent)
 
 
@@ -459,7 +472,7 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
     form, (asset, started, permit, intent) = candidate.form, candidate.work
     permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
     if permitted is None:
-        raise Refused("not_permitted", f"the permit says nothing of {asset} {form.partition}".rstrip())
+        raise Refused("not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + ".")
     slot, claim = permitted.item, permitted.claim
     body = Actuation(
         salt=NO_SALT,
@@ -498,7 +511,10 @@ def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) ->
         body = _with_withheld_columns(core, body, permitted, form.columns_withheld)
         _require_classes_kept(core, body, permitted, form.older_columns)
     if (exceeded := excess(body, core.holdings.edition)) is not None:
-        message = f"{exceeded.count} {exceeded.what} where the coalition's engines read {exceeded.most}"
+        message = (
+            f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
+            f" maximum is {exceeded.most}."
+        )
         raise Refused("actuation_unwritable", message, 422)
     try:
         return core.identity.author.write(
@@ -547,9 +563,13 @@ def _require_classes_kept(
     for name, labels in old_labels.items():
         lost = {data_class for data_class, _ in labels} - {data_class for data_class, _ in new_labels[name]}
         if lost:
-            text = f"the store keeps older values of the class {min(lost)} in {column_as_written(name)!r}"
+            text = (
+                f"The column {column_as_written(name)!r} still contains values of the class {min(lost)} from"
+                " earlier runs."
+            )
             hint = (
-                "remove the older rows, or declare the column with its class in the definition or the policy"
+                "Delete the older rows, or declare the column with that class in the asset definition or"
+                " the policy."
             )
             raise Refused("older_rows_classed", text, hint=hint)
 

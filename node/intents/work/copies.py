@@ -71,7 +71,7 @@ def releasable_to(
     version, _ = _own_version(core, actuation)
     is_known = form.member == EVERYBODY or form.member in core.holdings.epoch.members
     if not is_known and not core.coalitions.are_several:
-        raise Refused("form_invalid", f"member: {form.member!r:.80} is not a member of the coalition", 422)
+        raise Refused("form_invalid", f"{form.member!r:.80} is not a member of the coalition.", 422)
     request = copy_request(core, version, form.member, in_clear=form.copying and not form.sealed)
     try:
         answer = _allow_copy(clear(request), copying=form.copying, through_node=through_node)
@@ -206,10 +206,13 @@ def require_store_with_copies(
         if any(checks_versions(policies, state, member) for member in recipients - {core.identity.member}):
             raise Refused(
                 "store_without_copies",
-                f"data of class {' and '.join(state.data_classes)} leave only after the approval of each version"
-                f" (each_version), and Comity cannot hold back {named_here(core, asset)} in this store",
-                hint="write it with GovernedFilesIOManager or comity.Files; or, if it is an internal table, give it a"
-                " data class in the policy that no release with each_version covers",
+                f"Data of the class {' and '.join(state.data_classes)} requires approval of each version"
+                f" before it is exported (each_version), but Comity cannot hold {named_here(core, asset)}"
+                " for approval in this store.",
+                hint=(
+                    "Write it with GovernedFilesIOManager or comity.Files. If it is an internal table,"
+                    " assign it a data class that is not covered by any release with each_version."
+                ),
             )
 
 
@@ -232,6 +235,6 @@ def _own_version(core: CoalitionCore, actuation: bytes) -> tuple[VerifiedRecord[
     state = record.header.governance if record is not None and record.member == core.identity.member else None
     if not is_a(record, Actuation) or state is None:
         kind = record.header.kind if record is not None else ""
-        missing = f"no version {actuation.hex()[:16]} of this organization is held here"
-        raise not_found(actuation, kind, "a version of this organization", missing, "")
+        missing = f"This node has no version {actuation.hex()[:16]} written by your organization."
+        raise not_found(actuation, kind, "a version written by your organization", missing, "")
     return record, state

@@ -46,7 +46,7 @@ def give(
     """
     held = permitted_reads.partners_permit(core, request.permit, "fetch")
     if held.intent.member != member:
-        raise Refused("fetch_refused", "the permit is that of another member")
+        raise Refused("fetch_refused", "The permit belongs to a different member.")
     first, *others = permitted_reads.own_inputs(held, request.versions, "fetch")
     first_size = size_of(files.path_of(first.body))
     versions, sizes = [first], [first_size or 0]
@@ -61,7 +61,7 @@ def give(
     if first_size is None:
         raise _gone(core, first, member)
     if request.offset > first_size:
-        raise Refused("fetch_refused", "the offset is beyond the end of the file")
+        raise Refused("fetch_refused", "The offset is past the end of the file.")
     _record(cleared)
     return FileRange(tuple(sizes)), [files.path_of(version.body) for version in versions]
 
@@ -72,14 +72,17 @@ def _gone(core: CoalitionCore, record: VersionRecord, member: str) -> Refused:
         f"@{version.partition}" if version.partition else ""
     )
     newest = newest_generation(core, version.asset, version.partition)
-    text = f"its node has no file of {words}. A share begins with the next version, so its writer has to make one"
+    text = (
+        f"The writer's node has no file for {words}. A share covers only versions created after it starts,"
+        " so the writer must materialize a new version"
+    )
     if is_result(core, record, member):
         # A retry does not get a version that waits.
         newest = (last_copied(core, record, member) or record).body.generation
-        text += ", and to have it approved"
+        text += " and have it approved"
     if newest > version.generation:
-        return Refused("version_replaced", f"newer versions have replaced {words}")
-    return Refused("shared_file_missing", text)
+        return Refused("version_replaced", f"A newer version has replaced {words}.")
+    return Refused("shared_file_missing", f"{text}.")
 
 
 def _record(cleared: Cleared[Literal["fetch"]]) -> None:
@@ -97,7 +100,7 @@ def _record(cleared: Cleared[Literal["fetch"]]) -> None:
         for version in uncopied
     ]
     if core.publish(copies, {member, *_owners_of(core, uncopied)}).rejected:
-        raise Refused("fetch_refused", "the writer's node cannot record what it gives")
+        raise Refused("fetch_refused", "The writer's node could not record the transfer.")
     by_asset: defaultdict[str, list[bytes]] = defaultdict(list)
     for version in versions:
         by_asset[version.body.asset].append(version.id)
@@ -123,7 +126,7 @@ class FileRequest(NamedTuple):
 def _permits(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
     permits = permits_of(core, intent)
     if not permits:
-        raise Refused("permit_expired", "the intent has no permit at this moment")
+        raise Refused("permit_expired", "The intent does not currently have a permit.")
     return permits
 
 
@@ -151,9 +154,9 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
         Refused: as `clear_or_renew`; `form_invalid`, `not_found`.
     """
     if not 1 <= len(form.versions) <= KEYS_MAX:
-        raise Refused("form_invalid", f"versions: from 1 to {KEYS_MAX}", 422)
+        raise Refused("form_invalid", f"`versions` must have between 1 and {KEYS_MAX} entries.", 422)
     if not 0 <= form.offset <= INT_MAX:
-        raise Refused("form_invalid", "offset: it is out of range", 422)
+        raise Refused("form_invalid", "`offset` is out of range.", 422)
     ids = tuple(id_in_form(version, "versions") for version in form.versions)
     permits = _permits(core, id_in_form(form.intent, "intent"))
     if not form.offset:
@@ -164,10 +167,13 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
         if version is None:
             continue
         if version.member == core.identity.member:
-            text = f"it is your own asset. Name it with your domain: {assets_as_written(version.body.asset)}"
+            text = (
+                "This asset belongs to your organization. Refer to it with your own domain:"
+                f" {assets_as_written(version.body.asset)}"
+            )
             raise Refused("form_invalid", text, 422)
         return FileRequest(held, version.member, AskFiles(held.permit.id, ids, form.offset))
-    raise Refused("not_found", "no coalition of the step has such a version", 404)
+    raise Refused("not_found", "This version was not found in any of the step's coalitions.", 404)
 
 
 def ask_again(lapsed: HeldPermit) -> None:

@@ -200,7 +200,7 @@ class StepValues:
         is_alike = (replaced.purpose, replaced.realm) == (step.purpose, step.realm) and not replaced.over
         purpose = f" for the purpose {step.purpose}" if replaced.purpose != step.purpose else ""
         realm = f" in {step.realm}" if step.realm not in (replaced.realm, PRODUCTION) else ""
-        key = " under the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
+        key = " with the same shared key" if replaced.kind == SHARED and not is_own and is_alike else ""
         writer = "" if is_own else f"have {replaced.writer} "
         cure = f"{writer}materialize {replaced.remade()} again{purpose}{realm}{key}"
         is_partners = is_extract and is_alike and not is_own
@@ -226,10 +226,11 @@ class StepValues:
         if probed:
             raise Refused(
                 "table_unusable",
-                f"{name} cannot be queried: an agent has chosen values of {probed}, and these got pseudonyms or were"
-                " looked up in a list. The table could show who is behind a pseudonym, or who is in the list",
+                f"{name} cannot be queried because an agent chose values in {probed} that were then"
+                " pseudonymized or looked up in a list. Querying it could reveal who a pseudonym belongs to"
+                " or who is on the list.",
                 409,
-                "query its upstream tables",
+                "Query its upstream tables instead.",
             )
         met: dict[str, list[str]] = {}
         for condition, column in sorted(self._conditions_met(asset, versions)):
@@ -265,8 +266,9 @@ class StepValues:
                     name = named_here(self._core, source_of(asset))
                     listed = named_here(self._core, asset_id(self._core, str(term.parameters.get("list"))))
                     message = (
-                        f"{name} cannot be queried: it was made with an earlier version of the list {listed}, and the"
-                        f" newest cannot be applied to it any more: materialize {name} again"
+                        f"{name} cannot be queried because it was filtered with an earlier version of the"
+                        f" list {listed}, and the latest version can no longer be applied to it. Materialize"
+                        f" {name} again."
                     )
                     raise Refused("table_unusable", message, 409)
 

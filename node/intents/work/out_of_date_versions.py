@@ -121,7 +121,9 @@ def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
     core = core.coalitions.holder(version_id, core)
     version = held_version(core, version_id)
     if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
-        raise Refused("form_invalid", "actuation: it is not an own version that is out of date", 422)
+        raise Refused(
+            "form_invalid", "`actuation` must be an out-of-date version written by your organization.", 422
+        )
     signed: list[str] = []
     records_max = DELETIONS_MAX if form.files else 1
     # The version that stores ask about comes last, so that they ask again if the node stops in between.

@@ -53,7 +53,7 @@ def values_of(core: CoalitionCore, home: Home, intent: bytes) -> PermitValues:
     core = core.coalitions.holder(intent, core)
     answer, intent_record = decisions.answer(core, intent), core.holdings.get(intent, Intent)
     if answer.outcome not in PERMITTED or intent_record is None:
-        raise Refused("not_permitted", "the intent has no permit")
+        raise Refused("not_permitted", "The intent has no permit.")
     terms = [term for output in answer.outputs for term in output.obligations]
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
     lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
@@ -135,17 +135,20 @@ def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent])
     if keyless is not None:
         option = f" --coalition {word(keyless.name)}" if core.coalitions.are_several else ""
         hint = (
-            f"one owner runs `comity key share {purpose} --out FILE{option}`, and the others"
-            f" `comity key take FILE{option}`"
+            f"One owner must run `comity key share {purpose} --out FILE{option}`, and the other owners must"
+            f" then run `comity key take FILE{option}`."
         )
-        message = f"this node has no shared key for the purpose {purpose} in the coalition {keyless.name}"
+        message = f"This node has no shared key for the purpose {purpose} in the coalition {keyless.name}."
         raise Refused("key_not_shared", message, 409, hint)
     first, *others = set(filter(None, keys.values()))
     if others:
         names = " and ".join(coalition.name for coalition in keys)
-        message = f"the coalitions {names} decide on the step, and each has its own shared key for {purpose}"
+        message = (
+            f"This step is governed by the coalitions {names}, which have different shared keys for"
+            f" {purpose}."
+        )
         raise Refused(
-            "key_not_shared", message, 409, "materialize the tables of each coalition in a step of their own"
+            "key_not_shared", message, 409, "Materialize each coalition's tables in a separate step."
         )
     return first
 
@@ -173,14 +176,22 @@ def _listed_values(
     """The hashed people in a list. Refuses (`list_unusable`) unless the step reads a version with a readable index."""
     list_version = list_read(cleared.request.core, intent, name)
     if list_version is None:
-        hint = "a list is a governed asset of this organization without partitions, which another step materializes"
-        raise Refused("list_unusable", f"the step reads no version of the list {name}", 409, hint)
-    hint = f'give the asset metadata={{"comity/subject": "COLUMN"}}, or subject=..., and make {name} again'
+        hint = (
+            "A list must be an unpartitioned, governed asset that your organization materializes in a"
+            " separate step."
+        )
+        raise Refused("list_unusable", f"The step does not read any version of the list {name}.", 409, hint)
+    hint = (
+        'Add metadata={"comity/subject": "COLUMN"} or subject=... to the asset, and materialize'
+        f" {name} again."
+    )
     coalition, version = list_version
     if (index := version.body.subjects) is None:
-        raise Refused("list_unusable", f"the list {name} has no index of subjects", 409, hint)
+        raise Refused("list_unusable", f"The list {name} has no data subject index.", 409, hint)
     try:
         listed = subject_indexes.listed(home, index, in_any_spelling=in_any_spelling)
     except ConfigError as exc:
-        raise Refused("list_unusable", f"the list {name}: {exc}: materialize {name} again", 409) from exc
+        raise Refused(
+            "list_unusable", f"The list {name} cannot be used and must be materialized again: {exc}", 409
+        ) from exc
     return replace(listed, pseudonyms=step.of_list(coalition, version)) if listed.has_pseudonyms else listed

@@ -53,12 +53,12 @@ def clear_for_reader(request: Request[U]) -> Cleared[U]:
             raise
         reason = reason_of(first)
         if request.receiver and first.core is not request.core:
-            reason = "its writer's node holds it back. Ask its writer why"
+            reason = "the writer's node is withholding it. Contact the writer for the reason"
         if request.receiver:
             for core, version in request.versions:
                 note_held_back(core, version, request.receiver)
         asset = first.asset or request.versions[0][1].body.asset
-        what = "is not given" if request.use == "fetch" else "gets no key"
+        what = "cannot be fetched" if request.use == "fetch" else "cannot be decrypted"
         raise Refused(_code_for(request.use), f"{asset} {what}: {reason}") from None
 
 
@@ -94,7 +94,7 @@ def partners_permit(core: CoalitionCore, permit_id: bytes, use: Use) -> HeldPerm
     permit = core.holdings.get(permit_id, Permit)
     intent = core.holdings.get(permit.body.intent, Intent) if permit is not None else None
     if permit is None or intent is None:
-        raise Refused(_code_for(use), "the request has no permit")
+        raise Refused(_code_for(use), "The request has no valid permit.")
     return HeldPermit(core, intent, permit)
 
 
@@ -107,5 +107,7 @@ def own_inputs(held: HeldPermit, version_ids: Iterable[bytes], use: Use) -> Sequ
     requested = (inputs[version_id] for version_id in ids if version_id in inputs)
     versions = [version for version in requested if version.member == core.identity.member]
     if len(versions) < len(ids):
-        raise Refused(_code_for(use), "the permit does not name such a version of this writer as an input")
+        raise Refused(
+            _code_for(use), "The permit does not list the requested version from this writer as an input."
+        )
     return versions

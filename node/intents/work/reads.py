@@ -155,7 +155,8 @@ def _compare_with_record(
     content = version.body.content
     if content.salted and not form.knows_salts:
         message = (
-            f"{asset} has a salted digest, which this step cannot verify: upgrade Comity in its environment"
+            f"{asset} has a salted digest, which this step cannot verify. Upgrade Comity in the step's"
+            " environment"
         )
         return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
     if form.fetched:
@@ -192,9 +193,12 @@ def _explain_mismatch(
     if body.partition:
         parameters["partition"] = body.partition
     parameters |= {"generation": body.generation, "run": run_behind(core, wanted.body).run}
-    message = f"the bytes of {words} are not those that {wanted.member} made: {_version_words(core, wanted)}"
+    message = (
+        f"the content of {words} does not match the version that {wanted.member} recorded:"
+        f" {_version_words(core, wanted)}"
+    )
     if body.content.salted:
-        message += ". Its digest is salted, so its file also needs its sidecar"
+        message += ". Its digest is salted, so the sidecar file is also required to verify it"
     cause = TermForm("content_changed", parameters, message=message)
     changed = ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
     actual = core.holdings.get(sidecar_version, Actuation)
@@ -213,9 +217,9 @@ def _explain_mismatch(
     where = _whereabouts(core, actual, wanted)
     actual_words, wanted_words = _version_words(core, actual), _version_words(core, wanted)
     message = (
-        f"generation {other.generation} of {words} was rolled back, to generation {body.generation}"
+        f"{words} was rolled back from generation {other.generation} to generation {body.generation}"
         if rolled_back
-        else f"the bytes are {actual_words}, of {words}; wanted is {wanted_words}{where}"
+        else f"the stored data for {words} is {actual_words}, but the step expected {wanted_words}{where}"
     )
     parameters["found"] = other.generation
     cause = TermForm("lineage_of_another", parameters, message=message)
@@ -256,8 +260,8 @@ def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> s
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
     run = run_behind(core, version.body)
     step = f", step {named(run.step)}" if run.step else ""
-    by = f"run {named(run.run)} of {named(run.orchestrator)}{step}"
-    return f"generation {version.body.generation}, made {date_of(version.header.at)} by {by}"
+    by = f"{named(run.orchestrator)} run {named(run.run)}{step}"
+    return f"generation {version.body.generation} (created on {date_of(version.header.at)} by {by})"
 
 
 def _whereabouts(
@@ -267,9 +271,9 @@ def _whereabouts(
         return ""
     is_newer = actual.member == wanted.member and actual.body.generation > wanted.body.generation
     if is_newer and any(restore.backup <= actual.header.at <= restore.at for restore in core.restored.read()):
-        return ". This node was restored from a backup that is older than these bytes: materialize the asset again"
+        return ". This node was restored from a backup that predates this data. Materialize the asset again"
     # Two programs may make one asset, each in a folder of its own.
-    return ", and lies where that run writes"
+    return ", which is stored wherever that run writes its output"
 
 
 def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnswer:
@@ -277,7 +281,7 @@ def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnsw
     parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
     if version.partition or partition:
         parameters |= {"partition": partition, "made_partition": version.partition}
-    message = f"these are the genuine bytes of {actual}, not of {wanted}"
+    message = f"this data belongs to {actual}, not {wanted}"
     return ReadAnswer(admitted=False, causes=[TermForm("lineage_of_another", parameters, message=message)])
 
 

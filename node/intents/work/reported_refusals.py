@@ -63,7 +63,7 @@ def note(core: CoalitionCore, form: RefusalForm, since: int | None = None) -> Re
         sentences = (_withheld_from(core, read) for read in form.inputs[:NAMES_MAX])
         withheld = [sentence for sentence in sentences if sentence]
         if withheld:
-            message = f"{form.message[:WORDS_MAX]}. {'. '.join(withheld)}"
+            message = f"{form.message[:WORDS_MAX].removesuffix('.')}. {'. '.join(withheld)}"
             note(core, replace(form, message=message, inputs=[]), since)
         return RefusalAnswer(now, withheld)
     truncated = replace(
@@ -97,12 +97,12 @@ def _withheld_from(core: CoalitionCore, read: InputRead) -> str:
     reasons = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
     unnamed = sorted(set(read.columns) - columns)
     if unnamed:
-        reasons.append(f"neither its definition nor a policy names {', '.join(unnamed)}")
+        reasons.append(f"neither the asset definition nor a policy lists {', '.join(unnamed)}")
     if not reasons:
         return ""
     slot = named_here(core, body.asset) + (f"@{body.partition}" if body.partition else "")
     listed = ", ".join(sorted({*columns, *unnamed}))
-    loss = f"lacks the columns {listed}" if listed else "may lack rows"
+    loss = f"is missing the columns {listed}" if listed else "may be missing rows"
     return f"{slot} {loss}: {'; '.join(reasons)}"
 
 

@@ -26,7 +26,7 @@ from comity.node.client.key_forms import Keys, KeysForm, Recipient, wrap
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
 from comity.node.facts.assets import asset_id, governs, named_here
-from comity.node.facts.record_limits import upgrade_hint
+from comity.node.facts.record_limits import suggest_upgrade
 from comity.node.facts.results import VersionRecord
 from comity.node.facts.sealing import (
     inputs_permitted,
@@ -97,15 +97,21 @@ def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -
     if (recipient := form.recipient) is None:
         raise Refused(
             "store_not_sealing",
-            f"policy seals {named_here(core, asset)}, and this step would write it in clear",
-            hint="write it with GovernedFilesIOManager, comity.Files or comity exec, of a version of Comity that"
-            " knows sealing",
+            f"The policy requires {named_here(core, asset)} to be sealed, but this step would write it"
+            " unencrypted.",
+            hint=(
+                "Write it with GovernedFilesIOManager, comity.Files, or `comity exec`, using a version of"
+                " Comity that supports sealing."
+            ),
         )
     for coalition, _, _ in permits:
         is_shared = not coalition.is_alone and governs(coalition, asset)
         if is_shared and coalition.holdings.edition < Edition.FOURTH:
-            message = f"policy seals {named_here(core, asset)}, and members of {coalition.name} may not know sealing"
-            raise Refused("sealing_unready", message, hint=upgrade_hint(coalition.name))
+            message = (
+                f"The policy requires {named_here(core, asset)} to be sealed, but members of"
+                f" {coalition.name} may not support sealing yet."
+            )
+            raise Refused("sealing_unready", message, hint=suggest_upgrade(coalition.name))
     require_attested(sealed, recipient)
     with _refusing_if_unready():
         secret = sealing_secret(home)
@@ -183,7 +189,7 @@ def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str
     # The reader keeps the record too, so that a restored writer gets it back.
     reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
     if core.publish(records, reader, durable=True).rejected:
-        raise Refused("key_refused", "the writer's node cannot record what it gives")
+        raise Refused("key_refused", "The writer's node could not record the transfer.")
 
 
 def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
@@ -247,9 +253,11 @@ def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
     intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
     answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
     if form.permit not in ("", answer.permit):
-        raise Refused("permit_expired", "the intent is decided anew")
+        raise Refused(
+            "permit_expired", "The permit is no longer current because the intent was put to a new vote."
+        )
     if answer.outcome not in PERMITTED:
-        raise Refused("not_permitted", "the intent has no permit")
+        raise Refused("not_permitted", "The intent has no permit.")
     same_bytes = form.same_bytes_in is not None
     permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
     in_force = clear_or_renew(Request("own_key", core, permits=permits))
@@ -302,7 +310,7 @@ def for_peer(core: CoalitionCore, home: Home, request: AskKeysFrame) -> KeysFram
         if exc.code != "sealing_unready":
             return ProblemFrame(exc.code, exc.message[:255])
         log.warning("sealing_unready", detail=exc.message)
-        return ProblemFrame(exc.code, "its node cannot make the key. Its log says why")
+        return ProblemFrame(exc.code, "The writer's node cannot derive the key. Its log has the details.")
 
 
 def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> bytes:
@@ -315,9 +323,9 @@ def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> byte
     _, intent, permit = held = partners_permit(core, request.permit, "partner_key")
     node = core.holdings.directory.find(permit.header)
     if node is None:
-        raise Refused("key_refused", "the request has no permit")
+        raise Refused("key_refused", "The request has no valid permit.")
     if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
-        raise Refused("key_refused", "the node that has the permit has not signed the request")
+        raise Refused("key_refused", "The request was not signed by the node that the permit was issued to.")
     classes = permitted_classes(intent.body, permit.body.claims)
     require_attested(classes, Recipient(request.recipient, request.attested))
     versions = [(core, version) for version in own_inputs(held, request.versions, "partner_key")]
@@ -337,7 +345,9 @@ def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> b
     version = held_version(core, version_id)
     if version.member != core.identity.member:
         raise Refused(
-            "key_refused", f"a check has no permit, so only {version.member} can check {version.body.asset}"
+            "key_refused",
+            f"Only {version.member} can run checks on {version.body.asset}, because checks run without a"
+            " permit.",
         )
     cleared = clear_for_reader(Request("check", core, [(core, version)]))
     _wrap_keys({}, form.recipient.key)

@@ -63,9 +63,9 @@ def change(core: CoalitionCore, home: Home, form: ShareForm) -> None:
     if form.stop:
         stopped = recipients.intersection(form.to or recipients)
         if not stopped:
-            whom = " or ".join(map(named, form.to)) or "anybody"
-            text = f"{named(form.asset)} is not shared with {whom}"
-            raise Refused("not_found", text, 404, "`comity share` lists the shares")
+            whom = " or ".join(map(named, form.to)) or "anyone"
+            text = f"{named(form.asset)} is not shared with {whom}."
+            raise Refused("not_found", text, 404, "To list your shares, run `comity share`.")
         recipients -= stopped
         forget_recipients(core, asset, stopped)
     else:
@@ -87,7 +87,11 @@ def _save_share(core: CoalitionCore, home: Home, share: Share, *, applies_unsave
     try:
         write_shares(home, shares)
     except ConfigError as exc:
-        raise Refused("shares_full", str(exc), hint="repeat the command before the node restarts") from exc
+        raise Refused(
+            "shares_full",
+            str(exc),
+            hint=("The change was not saved. Run the command again before the node restarts."),
+        ) from exc
     core.set_shares(shares)
 
 
@@ -132,33 +136,45 @@ def _hide_unused_keys(core: CoalitionCore, asset: str, partitioning: Partitionin
 def _partners_named(core: CoalitionCore, names: Sequence[str]) -> set[str]:
     partners = set(core.holdings.epoch.members) - {core.identity.member}
     if not partners:
-        text = f"the coalition {core.name} has no other member"
-        raise Refused("form_invalid", text, 422, "invite a partner first: comity coalition invite --help")
+        text = f"The coalition {core.name} has no other members."
+        raise Refused(
+            "form_invalid",
+            text,
+            422,
+            "Invite a partner first. For the options, run: comity coalition invite --help",
+        )
     if others := set(names) - partners:
-        text = f"{named(min(others))} is not a partner in {core.name}"
-        raise Refused("form_invalid", text, 422, f"the partners are {', '.join(sorted(partners))}")
+        text = f"{named(min(others))} is not a partner in {core.name}."
+        raise Refused("form_invalid", text, 422, f"Your partners are: {', '.join(sorted(partners))}.")
     return set(names) or partners
 
 
 def _require_shareable(core: CoalitionCore, asset: str) -> None:
     name = named(named_here(core, asset))
     if "*" in asset:
-        raise Refused("form_invalid", f"{name} is a pattern: share each asset by its name", 422)
+        raise Refused("form_invalid", f"{name} is a pattern. Share each asset individually by name.", 422)
     if core.holdings.epoch.writer_of(asset) != core.identity.member:
         raise Refused(
-            "form_invalid", f"{name} is not an asset of this organization: only its writer shares it", 422
+            "form_invalid",
+            f"{name} does not belong to your organization. Only the member that writes an asset can share"
+            " it.",
+            422,
         )
     if not governs(core, asset):
         patterns = sorted({rule.pattern for bundle in core.policies for rule in bundle.policy.assets})
         hint = (
-            f"it covers {', '.join(patterns[:8])}. Add an `[[assets]]` entry, and run `comity policy publish`"
+            f"The policy covers {', '.join(patterns[:8])}. Add an `[[assets]]` entry and run `comity policy"
+            " publish`."
         )
-        raise Refused("form_invalid", f"the policy of {core.name} does not cover {name}", 422, hint)
+        raise Refused("form_invalid", f"The policy of {core.name} does not cover {name}.", 422, hint)
     for coalition in core.coalitions.present():
         for head in coalition.store.heads(asset, coalition=coalition.coalition, limit=1):
             if is_in_engine(held_version(coalition, head.actuation).body.content.media_type):
-                text = f"{name} stays in its database or in Spark, so no step has its rows"
-                raise Refused("form_invalid", text, 422, RETURN_A_TABLE)
+                text = (
+                    f"{name} cannot be shared because it is computed inside a database or Spark, so its rows"
+                    " never pass through a step."
+                )
+                raise Refused("form_invalid", text, 422, f"To share this data, {RETURN_A_TABLE}.")
 
 
 def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, VerifiedRecord[Start]]:
@@ -166,7 +182,7 @@ def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, Verif
     core = core.coalitions.holder(start_id, core)
     start = core.holdings.get(start_id, Start)
     if start is None or start.member != core.identity.member:
-        raise Refused("start_unknown", "no such start", 404)
+        raise Refused("start_unknown", "Start record not found.", 404)
     return core, start
 
 
@@ -184,13 +200,13 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
         core.holdings.get(start.body.intent, Intent),
     )
     if permit is None or intent is None:
-        raise Refused("start_unknown", "the start has no permit", 409)
+        raise Refused("start_unknown", "The start record has no permit.", 409)
     permitted = next(permitted_items(intent.body, permit.body, asset, partition), None)
     if permitted is None or not start.body.covers(partition):
-        raise Refused("start_unknown", "the start is of another partition", 409)
+        raise Refused("start_unknown", "The start record is for a different partition.", 409)
     generation = permitted.item.generation
     if newest_generation(core, asset, partition) >= generation:
-        raise Refused("slot_taken", "another run has made this version meanwhile")
+        raise Refused("slot_taken", "Another run has already materialized this version.")
     return Upload(asset, partition, generation, start.id)
 
 
@@ -217,7 +233,7 @@ def offer_new(core: CoalitionCore, files: SharedFiles, version_ids: Sequence[byt
                 elif number == 0:
                     causes += _lacking(holder, twin, member)
         if shared and core.restored.unconfirmed() is not None:
-            causes.append(term_of(restore_refusal(core, "a share may have been stopped since")))
+            causes.append(term_of(restore_refusal(core, "a share may have been stopped since then")))
     return list({cause.message: cause for cause in causes}.values())
 
 

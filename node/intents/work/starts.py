@@ -134,7 +134,7 @@ def _check_request(
 ) -> tuple[_Beginning, list[_Ready]]:
     """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} partitions", 422)
+        raise Refused("form_invalid", f"`also` can have at most {STARTED_TOGETHER_MAX} partitions.", 422)
     beginning = _check_permit(core, form, since)
     ready = [_check_partition(core, form, beginning, form.partition)]
     with contextlib.suppress(Refused):
@@ -164,10 +164,10 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
     intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
     tracked = core.requester.tracked(intent_id)
     if tracked is None:
-        raise Refused("not_found", f"no intent {intent_id.hex()[:16]} of this node", 404)
+        raise Refused("not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404)
     permit, intent, now = tracked.standing_permit, tracked.intent, core.clock.now()
     if permit is None:
-        raise Refused("not_permitted", f"the intent's state is {tracked.standing}")
+        raise Refused("not_permitted", f"The intent has no permit (status: {tracked.standing}).")
     _require_listed(intent.body, permit.body, asset, form.partition)
     records = core.holdings.under(permit.id)
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
@@ -179,18 +179,19 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
         # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
         clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
     if form.partition in promoted_partitions(records, permit.id, asset):
-        raise Refused("permit_used", "something was written under this permit already")
+        raise Refused("permit_used", "This permit was already used to write this output.")
     if not may_begin(core, intent_id, run.run):
         raise Refused(
             "permit_of_another_run",
-            f"the permit is for run {intent.body.run.run}, and run {run.run} has not asked for the same",
-            hint="submit the step: a run that asks is given this intent or one of its own",
+            f"The permit was issued for run {intent.body.run.run}, and run {run.run} has not requested the"
+            " same work.",
+            hint="Submit the step first. The run is then assigned either this intent or a new one.",
         )
     if begun_by_others(records, permit.id, {run.run, *form.resumes}):
         raise Refused(
             "permit_of_another_run",
-            "another run has begun the work under this permit",
-            hint="submit the step again: this run is given an intent of its own",
+            "Another run has already started work under this permit.",
+            hint="Submit the step again to get a separate intent for this run.",
         )
     for record in records:
         if isinstance(record.body, Start) and record.body.asset == asset:
@@ -203,7 +204,7 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
 
 def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
     if not any(permitted_items(intent, permit, asset, partition)):
-        raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
+        raise Refused("not_permitted", f"The permit does not cover {asset} {partition}".rstrip() + ".")
 
 
 def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
@@ -217,7 +218,7 @@ def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning
     records = beginning.records.get(partition, [])
     _require_listed(intent.body, permit.body, asset, partition)
     if partition in promoted_partitions(records, permit.id, asset):
-        raise Refused("permit_used", "something was written under this permit already")
+        raise Refused("permit_used", "This permit was already used to write this output.")
     require_free_slot(core, intent, asset, partition)
     put_back = _to_put_back(core, asset, partition, intent.header.realm)
     open_start = _open_start(records, beginning.run.run)
@@ -286,7 +287,7 @@ def _start_group(
         if others:
             # The store has a start of one of them that is not in memory.
             return [answer for output in group for answer in _start_group(beginning, [output], written)]
-    raise Refused("attempts_used", f"all {intent.body.attempts_max} attempts of this intent are used")
+    raise Refused("attempts_used", f"This intent has used all {intent.body.attempts_max} of its attempts.")
 
 
 def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:

@@ -41,7 +41,9 @@ def verify_version(core: CoalitionCore, form: VerificationForm) -> VerificationA
     version = held_version(core, target_of(core, form.name, form.partition))
     if version.header.outcome != "promoted":
         raise Refused(
-            "not_promoted", f"{version.id.hex()[:16]} is {version.header.outcome}, so nobody can read it"
+            "not_promoted",
+            f"Version {version.id.hex()[:16]} is not committed (status: {version.header.outcome}), so it"
+            " cannot be read.",
         )
     checks = tuple(cause_of(term) for term in form.checks)
     try:
@@ -94,7 +96,7 @@ def checked(core: CoalitionCore, form: CheckForm, since: int | None = None) -> C
     version = core.holdings.get(id_in_form(form.actuation, "actuation"), Actuation)
     slot = (asset_id(core, form.asset), form.partition)
     if version is None or (version.body.asset, version.body.partition) != slot:
-        raise Refused("not_found", f"this node holds no version {form.actuation[:16]} of {slot[0]}", 404)
+        raise Refused("not_found", f"This node has no version {form.actuation[:16]} of {slot[0]}.", 404)
     if form.realm not in ("", PRODUCTION) and version.header.realm == PRODUCTION:
         # A pull request's check must neither block a production version nor lift a block.
         return CheckAnswer("", counts=False)
@@ -165,12 +167,15 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
     """
     report = core.holdings.get(record_id)
     if report is None or not isinstance(report.body, Verification | Observation):
-        raise Refused("not_found", f"this node holds no verification {record_id.hex()[:16]}", 404)
+        raise Refused("not_found", f"This node has no verification with the ID {record_id.hex()[:16]}.", 404)
     if report.header.key != core.identity.author.signer.key_id:
         raise Refused(
             "not_its_author",
-            f"another key of {report.member} signed it",
-            hint="its organization can withdraw it: run `comity credential revoke` with the id of the record",
+            f"The report was signed by {report.member} with a key other than this node's.",
+            hint=(
+                "That organization can withdraw it by running `comity credential revoke` with the record's"
+                " ID."
+            ),
         )
     own_key = core.identity.author.signer.key_id
     revocations = [

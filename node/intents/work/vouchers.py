@@ -38,7 +38,7 @@ def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame |
     except NotCleared as refusal:
         if refusal.code == "store_set_back":
             return DeclineFrame(refusal.code)
-        return DeclineFrame("not_vouched", "its node holds these data back")
+        return DeclineFrame("not_vouched", "this member's node is withholding the data")
 
 
 def _sign_word(
