@@ -109,7 +109,7 @@ def main() -> int:
         supervisor.end_all()
         results = _clean_up(place, keep=arguments.keep is not None, finished=not problem)
     if problem:
-        print(f"\nthe demo has failed: {problem}", file=out, flush=True)
+        print(f"\nThe demo failed: {problem}", file=out, flush=True)
     _conclude(story, results, out, arguments.keep, problem)
     summary = summarize(story, outcome, results, problem)
     if arguments.json:
@@ -123,40 +123,48 @@ def read_arguments() -> argparse.Namespace:
     """The options of the command line."""
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
-        description="Four organizations decide together: one federated pipeline over clinical data, "
-        "each organization with its own node process, keys and store.",
-        epilog="The status is 0 only if the demo observed every claim.",
+        description=(
+            "Run a federated pipeline on clinical data across four organizations, each with its own node"
+            " process, keys, and store."
+        ),
+        epilog="The demo exits with status 0 only if every check passes.",
     )
     parser.add_argument(
-        "--all", action="store_true", help="tell this story; --json, --serve and --no-browser imply it"
+        "--all",
+        action="store_true",
+        help=("Run the full demo. Implied by --json, --serve, and --no-browser."),
     )
     parser.add_argument(
         "--json",
         action="store_true",
-        help="print one JSON object in one line; the log goes to the error output",
+        help="Print a one-line JSON summary to stdout, and write the log to stderr.",
     )
     parser.add_argument(
-        "--keep", type=Path, metavar="DIR", help="leave homes, bundle and pictures in DIR (new or empty)"
+        "--keep",
+        type=Path,
+        metavar="DIR",
+        help=("Keep the node directories, bundle, and images in DIR, which must be new or empty."),
     )
     parser.add_argument(
         "--serve",
         action="store_true",
-        help="leave the nodes running until Ctrl-C, and say what to look at and to try",
+        help="Keep the nodes running until you press Ctrl-C, and suggest commands to try.",
     )
     parser.add_argument(
         "--no-browser",
         action="store_true",
-        help="approve with `comity approve`, even if there is a browser",
+        help="Use `comity approve` for approvals, even if a browser is available.",
     )
     arguments = parser.parse_args()
     keep: Path | None = arguments.keep
     if keep is not None:
         arguments.keep = keep = keep.absolute()
         if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
-            parser.error(f"{keep} is there already, and not an empty folder")
+            parser.error(f"{keep} already exists and is not an empty directory.")
         if len(str(keep).encode()) > PLACE_BYTES_MAX:
             parser.error(
-                f"the path of --keep has at most {PLACE_BYTES_MAX} bytes: a node's socket lies below it"
+                f"The --keep path must be at most {PLACE_BYTES_MAX} bytes long, because node sockets are"
+                " created under it."
             )
     return arguments
 
@@ -181,8 +189,8 @@ def play(place: Path, story: Story, supervisor: Supervisor, *, hold: bool, look:
     cast = Cast.at(place, accounts.by_name)
     results = place / "results"
     results.mkdir(mode=0o755)
-    with story.phase("prepare", "Homes, and what programs need to start quickly"):
-        story.say(accounts.sentence + (f"; {seen}" if seen else ""))
+    with story.phase("prepare", "Preparing directories and precompiling Python modules"):
+        story.say(accounts.sentence + (f" {seen}" if seen else ""))
         prepare(cast, supervisor)
         patients = load_patients(cast)
     stage = Stage(cast, story, supervisor, Commands(supervisor), {}, {}, patients, results)
@@ -241,15 +249,16 @@ def _conclude(story: Story, results: Path, out: Any, keep: Path | None, problem:
     missing = story.missing()
     print(f"\n{story.seconds:7.1f} s  ", end="", file=out)
     if missing:
-        print(f"not observed: {', '.join(name.replace('_', ' ') for name in missing)}", file=out)
+        print(f"Checks that did not pass: {', '.join(name.replace('_', ' ') for name in missing)}", file=out)
     else:
-        print("everything was observed", file=out)
+        print("All checks passed.", file=out)
     if results.exists():
         for path in sorted(results.iterdir()):
             print(f"          {path}", file=out)
         if keep is None:
             print(
-                f"          the homes are removed. To remove these files, too: rm -r {results.parent}",
+                "          The node directories were deleted. To delete these files too, run: rm -r"
+                f" {results.parent}",
                 file=out,
             )
     if not missing and not problem:
@@ -260,21 +269,21 @@ def _conclude(story: Story, results: Path, out: Any, keep: Path | None, problem:
 def say_what_next(results: Path, keep: Path | None, out: Any) -> None:
     """Say what people can do next. `keep` is the folder in which everything was kept, if it was."""
     verify = f"{program('comity')} verify {results / 'survival.bundle'} --roots {results / 'roots.toml'}"
-    print("\n          What next?", file=out)
+    print("\n          Next steps", file=out)
     kept = (
         ()
         if keep is not None
-        else (("keep every home and store", f"{ROOT / 'scripts/demo'} --all --keep DIR"),)
+        else (("Keep all node directories and stores", f"{ROOT / 'scripts/demo'} --all --keep DIR"),)
     )
     for what, how in (
-        ("verify the lineage yourself, without a node or a network", verify),
+        ("Verify the lineage yourself, without a node or network access", verify),
         *kept,
-        ("ask the nodes while they run, and kill one", f"{ROOT / 'scripts/demo'} --serve"),
+        ("Explore the running nodes, and try killing one", f"{ROOT / 'scripts/demo'} --serve"),
         (
-            "give the code of steps a user that cannot read the node's keys; the demo does not separate them",
+            ("Run step code as a separate user that cannot read the node's keys (the demo does not do this)"),
             f"{ROOT / 'docs/operate.md'}",
         ),
-        ("govern a project of your own", f"{ROOT / 'docs/quickstart.md'}"),
+        ("Govern your own project", f"{ROOT / 'docs/quickstart.md'}"),
     ):
         print(f"          {what}:\n              {how}", file=out)
 

@@ -75,17 +75,27 @@ def choose_accounts(names: Sequence[str], place: Path) -> Accounts:
     if os.geteuid() != 0:
         return Accounts(
             shared,
-            "not root: all run as this user, and the homes have mode 0700, which keeps other users out",
+            "The demo is not running as root, so all organizations run as the current user. Their"
+            " directories have mode 0700, which keeps other users out.",
         )
     first = _free_block()
     if first is None:
-        return Accounts(shared, "no free user ids: all run as root, and the homes have mode 0700")
+        return Accounts(
+            shared,
+            "No user IDs are available, so all organizations run as root. Their directories have mode 0700.",
+        )
     accounts = {name: Account(first + index) for index, name in enumerate(names)}
     problem = _problem(accounts[names[0]], place)
     if problem is not None:
-        return Accounts(shared, f"all run as root, and the homes have mode 0700, because {problem}")
+        return Accounts(
+            shared, f"All organizations run as root, because {problem}. Their directories have mode 0700."
+        )
     last = first + len(names) - 1
-    return Accounts(accounts, f"root: each has a user of its own (ids {first} to {last}), homes of mode 0700")
+    return Accounts(
+        accounts,
+        f"The demo is running as root, so each organization has its own user (IDs {first} to {last}) and a"
+        " directory with mode 0700.",
+    )
 
 
 def _free_block() -> int | None:
@@ -120,9 +130,12 @@ def _problem(account: Account, place: Path) -> str | None:
             **account.identity(),
         )
     except PermissionError as exc:
-        return f"other users may not be used here ({exc.strerror}: {exc.filename or place})"
+        return f"switching to another user is not permitted here ({exc.strerror}: {exc.filename or place})"
     except (OSError, subprocess.SubprocessError):
-        return f"other users cannot reach {Path(sys.prefix).parent} (clone it elsewhere to change that)"
+        return (
+            f"other users cannot access {Path(sys.prefix).parent} (to fix this, clone the repository"
+            " elsewhere)"
+        )
     return None
 
 

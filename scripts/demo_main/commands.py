@@ -35,11 +35,13 @@ class Commands:
         done = self.run(account, cwd, "comity", *arguments, "--json")
         shown = " ".join(["comity", *map(str, arguments)])
         if done.status != 0:
-            raise DemoError(f"{shown}\nended with status {done.status}:\n{done.errors or done.output}")
+            raise DemoError(
+                f"{shown}\nThe command exited with status {done.status}:\n{done.errors or done.output}"
+            )
         try:
             return json.loads(done.output)
         except ValueError as exc:
-            raise DemoError(f"{shown}\ndid not answer with JSON:\n{done.output}") from exc
+            raise DemoError(f"{shown}\nThe command did not print valid JSON:\n{done.output}") from exc
 
     def run(
         self, account: Account, cwd: Path, name: str, *arguments: str | Path, timeout_s: float = COMMAND_S

@@ -74,7 +74,7 @@ def in_child(function: Callable[[], Any]) -> Any:
             os.killpg(0, signal.SIGKILL)
         text = pipe.read()
     os.waitpid(child, 0)
-    return json.loads(text) if text else {"error": "the run's process ended without an answer"}
+    return json.loads(text) if text else {"error": "The run's process exited without returning a result."}
 
 
 def answer(project: Path, request: Mapping[str, Any]) -> Any:
@@ -91,7 +91,7 @@ def answer(project: Path, request: Mapping[str, Any]) -> Any:
                 run = wait_for_run(instance, request["job"], request["statuses"], request["hold"])
                 return read_run(instance, run)
         case unknown:
-            raise ValueError(f"nobody here can {unknown}")
+            raise ValueError(f"unsupported request: {unknown}")
 
 
 def make_instance() -> list[str]:
@@ -127,7 +127,7 @@ def newest_run(instance: dg.DagsterInstance, job: str) -> str:
     """The newest run of a job."""
     runs = instance.get_runs(dg.RunsFilter(job_name=job), limit=1)
     if not runs:
-        raise LookupError(f"no run of {job}")
+        raise LookupError(f"no runs found for job {job}")
     return runs[0].run_id
 
 

@@ -60,7 +60,9 @@ def open_doors(needed: Iterable[Path]) -> str:
             _mount(libc, f"/proc/self/fd/{handle}".encode(), path, None, MS_BIND, None)
             os.close(handle)
     os.chdir(here)
-    return f"{', '.join(map(str, closed))} is closed to them, except for Python and this repository"
+    return (
+        f"Within {', '.join(map(str, closed))}, the demo's users can access only Python and this repository."
+    )
 
 
 def _topmost(paths: Iterable[Path]) -> list[Path]:

@@ -70,7 +70,8 @@ def load_service(stage: Stage, organization: Organization, port: int = 0) -> Non
 def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
     cast, story = stage.cast, stage.story
     with story.phase(
-        "homes", "Each organization makes the home of its node. People and an agent make their own keys"
+        "homes",
+        "Each organization creates its node directory. The people and the agent create their own keys",
     ):
         done = [
             pool.submit(
@@ -102,18 +103,19 @@ def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
             agents_results=drafts,
         )
         modes = {organization.home.stat().st_mode & 0o777 for organization in cast.organizations}
-        seen = {"mode 0700": modes == {0o700}}
+        seen = {"the directories have mode 0700": modes == {0o700}}
         if cast.north.account.uid is not None:
             tried, problems = intrusions(cast)
             story.say(
-                f"{tried} attempts to look into another organization's home, or to write into its part of the "
-                f"shared folder: {tried - len(problems)} failed"
+                f"The organizations made {tried} attempts to read each other's directories or write to each"
+                f" other's part of the shared directory. Of these, {tried - len(problems)} were denied."
             )
-            seen["no intrusion"] = not problems
+            seen["all access attempts were denied"] = not problems
         else:
             story.say(
-                "all homes have mode 0700. Here one user owns them all. If you are root, each organization has a user "
-                "of its own, and tries to look into the other homes"
+                "All node directories have mode 0700, but one user owns them all. If you run the demo as"
+                " root, each organization gets its own user and tries to read the other organizations'"
+                " directories."
             )
         story.claim("homes_private", seen)
 
@@ -129,7 +131,8 @@ def _found_coalition(stage: Stage, pool: ThreadPoolExecutor) -> None:
     """The institute drafts. Each organization signs with its key, and joins."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "found", "The institute drafts a coalition. All four sign it with their own keys, and join"
+        "found",
+        "The institute drafts a coalition. All four organizations sign it with their own keys and join",
     ):
         drafter = cast.institute
         cards = [
@@ -160,14 +163,14 @@ def _found_coalition(stage: Stage, pool: ThreadPoolExecutor) -> None:
 
         joined = list(pool.map(join, cast.organizations))
         if not all(answer["complete"] for answer in joined):
-            raise DemoError(f"the coalition is not complete: {joined}")
-        story.say(f"{joined[0]['tolerance']}; coalition {joined[0]['coalition'][:16]}")
+            raise DemoError(f"Not all members have joined the coalition: {joined}")
+        story.say(f"Created coalition {joined[0]['coalition'][:16]}: {joined[0]['tolerance']}")
 
 
 def _start_nodes(stage: Stage) -> None:
     """Four processes, which meet over libp2p."""
     cast, story = stage.cast, stage.story
-    with story.phase("nodes", "Four node processes start and meet"):
+    with story.phase("nodes", "Four node processes start and connect to each other"):
         for organization in cast.organizations:
             stage.nodes[organization.name] = Node(stage.supervisor, organization)
             stage.nodes[organization.name].start()
@@ -191,13 +194,18 @@ def _start_nodes(stage: Stage) -> None:
             *("worker", "issue", WORKER, "--asset", "**", "--days", "1"),
             *("--out", institute.place / "worker.env", "--home", institute.home),
         )
-        story.say(f"Dagster of {institute.title} is a worker: it has a token, and nothing of the node's home")
+        story.say(
+            "The institute's Dagster connects as a worker. It uses a token and does not read the node"
+            " directory."
+        )
 
 
 def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
     """Publish credentials, the owners' consents, and what the owners release."""
     cast, story = stage.cast, stage.story
-    with story.phase("authority", "Credentials, consents, and what the clinics release"):
+    with story.phase(
+        "authority", "The organizations issue credentials, and the clinics publish their consent terms"
+    ):
         automations = [pool.submit(issue_automation, stage, worker) for worker in cast.workers]
         make_officers_key(stage, cast.officer, stage.browser)
         people = [
@@ -225,11 +233,12 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
         stage.transitions = {member: future.result() for member, future in transitions.items()}
         _delegate(stage)
         story.say(
-            "; ".join(f"{owner.title}: consent {consent.removeprefix('*=')}" for owner, consent in consents)
+            "; ".join(f"{owner.title} consent: {consent.removeprefix('*=')}" for owner, consent in consents)
         )
         story.say(
-            f"{cast.operator.spiffe} delegates drafts and outcomes to {cast.agent.spiffe}; both clinics sign that "
-            "they release their say over the institute's survival, and nothing else"
+            f"{cast.operator.spiffe} delegates the drafts and outcomes assets to {cast.agent.spiffe}. Both"
+            " clinics waive their consent rights over the institute's `survival` asset, and over nothing"
+            " else."
         )
 
 
@@ -247,7 +256,7 @@ def _found_own(stage: Stage, pool: ThreadPoolExecutor) -> None:
         )
 
     with stage.story.phase(
-        "own", "Each clinic puts its patients under rules of its own, in a coalition of one"
+        "own", "Each clinic governs its patient data with its own rules, in a single-member coalition"
     ):
         list(pool.map(found_one, stage.cast.stewards.values()))
 

@@ -126,5 +126,5 @@ def _in_order(versions: dict[bytes, Made]) -> tuple[Made, ...]:
         known.update(version.id for version in ready)
         left = [version for version in left if version.id not in known]
         if not ready:
-            raise ValueError("a lineage in which something was made from itself")
+            raise ValueError("the lineage contains a cycle")
     return tuple(done)

@@ -31,7 +31,7 @@ class Session:
         while (reply := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
             pass
         if "error" in reply:
-            raise ProcessEndedError(f"{self._server.name} answers with an error: {reply['error']}")
+            raise ProcessEndedError(f"{self._server.name} returned an error: {reply['error']}")
         return reply["result"]
 
     def call(self, tool: str, **arguments: Any) -> dict[str, Any]:

@@ -44,7 +44,7 @@ class Node:
         organization = self.organization
         self._starts += 1
         self._running = self._supervisor.start(
-            f"the node of {organization.title}",
+            f"the node at {organization.title}",
             [
                 str(Path(sys.executable).with_name("comity")),
                 "node",
@@ -100,7 +100,7 @@ class Node:
             rows = self.client().status()["members"]
             return set(members) <= {row["member"] for row in rows if row["connected"]}
 
-        until(connected, MEET_S, f"the node of {self.organization.title} to reach {', '.join(members)}")
+        until(connected, MEET_S, f"the node at {self.organization.title} to connect to {', '.join(members)}")
 
     def wait_until_voting(self) -> None:
         """Wait until a node that was started again votes.
@@ -114,7 +114,7 @@ class Node:
         def votes() -> bool:
             return bool(self.client().status()["votes"])
 
-        until(votes, MEET_S, f"the node of {self.organization.title} to vote")
+        until(votes, MEET_S, f"the node at {self.organization.title} to start voting")
 
 
 def until(holds: Callable[[], bool], within_s: float, what: str) -> None:
@@ -131,7 +131,7 @@ def until(holds: Callable[[], bool], within_s: float, what: str) -> None:
                 return
         except NodeError as exc:
             if time.monotonic() > deadline:
-                raise DemoError(f"waited {within_s:g} s for {what}: {exc}") from exc
+                raise DemoError(f"Timed out after {within_s:g} s waiting for {what}: {exc}") from exc
         if time.monotonic() > deadline:
-            raise DemoError(f"waited {within_s:g} s for {what}")
+            raise DemoError(f"Timed out after {within_s:g} s waiting for {what}")
         pause.wait(LOOK_EVERY_S)

@@ -100,7 +100,7 @@ class OfficersBrowser:
             page.locator("#table-rows").wait_for()
             cells = page.locator("#table-rows tbody .cell").all_inner_texts()
             page.screenshot(path=picture, full_page=True)
-            page.get_by_label("The copy for every other member").get_by_role("button", name="Approve").click()
+            page.get_by_label("Copy for every other member").get_by_role("button", name="Approve").click()
             page.locator("#sign").click()
             page.locator("#outcome", has_text="Your approval was submitted").wait_for()
             return " ".join(cells)
@@ -148,4 +148,4 @@ class OfficersBrowser:
         try:
             return self._thread.submit(work).result()
         except Error as exc:
-            raise DemoError(f"the officer's browser: {exc}") from exc
+            raise DemoError(f"The officer's browser session failed: {exc}") from exc

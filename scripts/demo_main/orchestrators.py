@@ -85,7 +85,7 @@ class Orchestrator:
             "load_from": [{"grpc_server": {"socket": str(socket), "location_name": LOCATION}}],
         }
         file = self.organization.account.file(place / "workspace.yaml", json.dumps(workspace).encode())
-        until(socket.exists, READY_S, f"the code server of {self.organization.title}")
+        until(socket.exists, READY_S, f"the code server at {self.organization.title}")
         self._begin("daemon", "dagster._daemon", "run", "-w", str(file))
         if self.port:
             self._begin(
@@ -94,7 +94,7 @@ class Orchestrator:
 
     def _begin(self, name: str, module: str, *words: str) -> None:
         self._running[name] = self._supervisor.start(
-            f"the {name} of {self.organization.title}",
+            f"the {name} at {self.organization.title}",
             lifeline_command(sys.executable, "-m", module, *words),
             self.organization.account,
             self._env,
@@ -117,7 +117,7 @@ class Orchestrator:
                 # It does not answer yet, or has not loaded the code location.
                 return False
 
-        until(knows, READY_S, f"the webserver of {self.organization.title}")
+        until(knows, READY_S, f"the webserver at {self.organization.title}")
 
     def end(self) -> None:
         """End its processes. Runs in the queue stay there."""
@@ -175,7 +175,7 @@ class Orchestrator:
     def _require_up(self) -> None:
         for running in self._running.values():
             if running.process.poll() is not None:
-                raise DemoError(f"{running.name} has ended{running.tail()}")
+                raise DemoError(f"A process exited unexpectedly: {running.name}{running.tail()}")
 
 
 def _values(entries: list[dict[str, Any]]) -> dict[str, Any]:

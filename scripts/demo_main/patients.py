@@ -46,7 +46,7 @@ def corrected(registry: Path) -> tuple[pd.DataFrame, str]:
     row = int(rows.index[sizes >= GROUP_ROWS_MIN][0])
     before = int(rows["time"].iloc[row])
     rows.loc[row, "time"] = before + 1
-    return rows, f"row {row} of its registry: time {before} became {before + 1}"
+    return rows, f"In row {row} of the clinic's registry, `time` changes from {before} to {before + 1}"
 
 
 def released_directly(patients: pd.DataFrame) -> pd.DataFrame:

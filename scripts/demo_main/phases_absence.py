@@ -27,7 +27,9 @@ DRAFT_JOB: Final = "make_events_by_ecog"
 def lose_board(stage: Stage) -> None:
     """One of four members is down: the others decide without its vote."""
     cast, story = stage.cast, stage.story
-    with story.phase("one_down", "The Ethics Board's node is killed; the others decide without its vote"):
+    with story.phase(
+        "one_down", "The Ethics Board's node is killed. The other members decide without its vote"
+    ):
         board = stage.node(cast.board)
         pid = board.pid
         board.kill()
@@ -38,15 +40,16 @@ def lose_board(stage: Stage) -> None:
         voters = {vote["member"] for vote in permit["votes"]}
         votes = stage.intent(metadata["comity/intent"])["votes"]
         story.say(
-            f"process {pid} was killed; enrolment -> {metadata['comity/outcome']} with {len(voters)} votes: "
-            f"{', '.join(sorted(cast.titles[member] for member in voters))}; "
-            f"{cast.board.title}: {votes[cast.board.member]}"
+            f"Killed process {pid}. enrolment -> {metadata['comity/outcome']} with {len(voters)} votes"
+            f" ({', '.join(sorted(cast.titles[member] for member in voters))}). {cast.board.title}:"
+            f" {votes[cast.board.member]}."
         )
         story.claim(
             "decided_with_one_member_down",
             {
-                "the board is down": not board.up,
-                "the others decided": voters == {cast.north.member, cast.south.member, cast.institute.member},
+                "the board's node is down": not board.up,
+                "the other members decided": voters
+                == {cast.north.member, cast.south.member, cast.institute.member},
             },
             records=made_under(metadata)
             | {f"vote_{vote['member']}": vote["vote"] for vote in permit["votes"]},
@@ -66,7 +69,9 @@ def made_under(metadata: Any) -> dict[str, str]:
 def revoke(stage: Stage) -> None:
     """Revoke the agent's credential. Work that it may do but has not begun is refused, and so are its new requests."""
     cast, story = stage.cast, stage.story
-    with story.phase("revoke", "While the Ethics Board is away, the operator revokes the agent's credential"):
+    with story.phase(
+        "revoke", "While the Ethics Board is offline, the operator revokes the agent's credential"
+    ):
         with one_value_changed(cast.institute.assets / "pooled.parquet", "time"):
             stopped = as_agent(stage, DRAFT_JOB, DRAFT)
         intent = str(stopped.failure().get("comity/intent", ""))
@@ -82,27 +87,28 @@ def revoke(stage: Stage) -> None:
         stage.revocation = done["revocation"]
         started = _start_refused(stage, intent)
         story.say(
-            f"the agent has a permit for {DRAFT}, but could not begin, because its input had been changed. Its "
-            f"credential is revoked, while {cast.board.title} is offline. A start under that permit -> {started}"
+            f"The agent has a permit for {DRAFT} but could not start, because its input had been modified."
+            f" Its credential is then revoked while the {cast.board.title} is offline. Starting under that"
+            f" permit -> {started}"
         )
         # A node asks for one intent at most once a second. Until then it answers with the earlier permit.
         _wait_for_the_next_second(stage, [intent], more_s=1)
         after = as_agent(stage, DRAFT_JOB, DRAFT)
         failure = after.failure()
         story.say(
-            f"the agent asks again, with the restored input -> {failure.get('comity/outcome')}: "
-            f"{spelled(failure.get('comity/causes', []))}"
+            f"The input is restored, and the agent retries -> {failure.get('comity/outcome')}:"
+            f" {spelled(failure.get('comity/causes', []))}"
         )
         standing = stage.intent(intent)
         story.claim(
             "revocation_refused",
             {
-                "it was permitted before": bool(permit) and not stopped.made,
-                "the permit starts nothing more": started == "adverse_held",
+                "the step was permitted before the revocation": bool(permit) and not stopped.made,
+                "the permit can no longer be used": started == "adverse_held",
                 "the same intent is refused": failure.get("comity/intent") == intent
                 and bool(standing["refusal"]),
-                "for the revocation": "credential_revoked" in after.codes("comity/causes"),
-                "nothing was made": not after.made,
+                "the revocation is the cause": "credential_revoked" in after.codes("comity/causes"),
+                "nothing was materialized": not after.made,
             },
             records={
                 "intent": intent,
@@ -127,7 +133,7 @@ def bring_board_back(stage: Stage) -> None:
     """The Ethics Board returns, and reads the records that it missed before it votes."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "caught_up", "The Ethics Board is back. Before it votes, it reads the records that it missed"
+        "caught_up", "The Ethics Board is back online. Before voting, it fetches the records it missed"
     ):
         board = stage.node(cast.board)
         board.start()
@@ -141,17 +147,17 @@ def bring_board_back(stage: Stage) -> None:
         own = _vote_of_board(stage, intent)
         causes = [cause["code"] for cause in own["causes"]]
         story.say(
-            f"it has the revocation {stage.revocation[:16]} of {held['member']}. The agent asks again, and the "
-            f"first vote of {cast.board.title} after its return is {own['votes'][cast.board.member]}: "
-            f"{spelled(own['causes'])}"
+            f"The board's node has received revocation {stage.revocation[:16]} from {held['member']}. The"
+            " agent retries, and the board's first vote after reconnecting is"
+            f" {own['votes'][cast.board.member]}: {spelled(own['causes'])}"
         )
         story.claim(
             "caught_up",
             {
-                "it holds what it missed": held["kind"] == "revocation",
-                "its first vote knows it": own["votes"][cast.board.member] == "refuse"
+                "the board received the record it missed": held["kind"] == "revocation",
+                "the board's first vote reflects the revocation": own["votes"][cast.board.member] == "refuse"
                 and "credential_revoked" in causes,
-                "nothing was made": not asked.made,
+                "nothing was materialized": not asked.made,
             },
             records={"revocation": stage.revocation, "intent": intent},
             runs={"refused": asked.id},
@@ -167,7 +173,7 @@ def _vote_of_board(stage: Stage, intent: str) -> dict[str, Any]:
         view.update(stage.node(board).client().intent(intent))
         return board.member in view["votes"]
 
-    until(voted, MEET_S, f"the vote of {board.title}")
+    until(voted, MEET_S, f"the {board.title} to vote")
     return view
 
 
@@ -175,7 +181,8 @@ def lose_north(stage: Stage) -> None:
     """A live owner is offline. The others are a quorum, but the intent is deferred, and names the owner."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "owner_down", "Clinic North's node is killed. Its consent is live, so its vote is needed"
+        "owner_down",
+        "Clinic North's node is killed. The clinic requires live consent, so steps need its vote",
     ):
         stage.node(cast.north).kill()
         run = stage.make("make_enrolment", COMITY_WAIT_S=ABSENT_WAIT_S)
@@ -187,16 +194,17 @@ def lose_north(stage: Stage) -> None:
         others = sorted(peer.member for peer in (cast.south, cast.institute, cast.board))
         supporting = sorted(member for member, mode in votes.items() if mode in ("execute", "restrict"))
         story.say(
-            f"enrolment -> {failure.get('comity/outcome')} although {len(supporting)} of {len(votes)} support it "
-            f"({', '.join(cast.titles[m] for m in supporting)}): {spelled(needs)}"
+            f"enrolment -> {failure.get('comity/outcome')}, although {len(supporting)} of {len(votes)}"
+            f" members support the step ({', '.join(cast.titles[m] for m in supporting)}). Waiting for:"
+            f" {spelled(needs)}"
         )
         story.claim(
             "live_owner_deferred",
             {
-                "nothing was made": run.status == "FAILURE" and not run.made,
+                "nothing was materialized": run.status == "FAILURE" and not run.made,
                 "deferred": (failure.get("comity/outcome"), standing) == ("defer", "deferred"),
-                "the owner is named": owners == [cast.north.member],
-                "all others support it": supporting == others,
+                "the missing owner is reported": owners == [cast.north.member],
+                "all other members support the step": supporting == others,
             },
             records={"intent": failure.get("comity/intent", "")},
             runs={"deferred": run.id},
@@ -206,7 +214,9 @@ def lose_north(stage: Stage) -> None:
 def lose_two(stage: Stage) -> None:
     """Two of four are offline and no quorum is possible. The intent is held, and names both."""
     cast, story = stage.cast, stage.story
-    with story.phase("two_down", "The Ethics Board's node is killed, too. Two of four members are no quorum"):
+    with story.phase(
+        "two_down", "The Ethics Board's node is also killed. Two of four members are not enough for a quorum"
+    ):
         stage.node(cast.board).kill()
         run = stage.make(DRAFT_JOB, COMITY_WAIT_S=ABSENT_WAIT_S)
         failure = run.failure()
@@ -221,16 +231,18 @@ def lose_two(stage: Stage) -> None:
         output = stage.commands.run(cast.institute.account, cast.institute.place, "comity", *words).output
         silent = sorted(member for member, mode in waiting["votes"].items() if mode == "silent")
         story.say(
-            f"{DRAFT} -> {failure.get('comity/outcome')}: {len(votes) - len(silent)} votes of 3; `comity waiting` "
-            f"names the members without a vote: {', '.join(cast.titles[m] for m in silent)}"
+            f"{DRAFT} -> {failure.get('comity/outcome')}, with {len(votes) - len(silent)} of the 3 required"
+            " votes. `comity waiting` lists the members that have not voted:"
+            f" {', '.join(cast.titles[m] for m in silent)}."
         )
         story.claim(
             "held_then_executed",
             {
-                "nothing was made": run.status == "FAILURE" and not run.made,
+                "nothing was materialized": run.status == "FAILURE" and not run.made,
                 "held": (failure.get("comity/outcome"), waiting["standing"]) == ("held", "held"),
-                "it names the two": silent == away and all(member in output for member in away),
-                "it goes on by itself": waiting["goes_on_by_itself"],
+                "both offline members are listed": silent == away
+                and all(member in output for member in away),
+                "the step will resume automatically": waiting["goes_on_by_itself"],
             },
             records={"intent": stage.held},
             runs={"held": run.id},
@@ -241,13 +253,14 @@ def bring_both_back(stage: Stage) -> None:
     """The owner and the quorum are back, and both intents go on by themselves."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "both_back", "Both nodes are back. The deferred intent and the held intent go on by themselves"
+        "both_back",
+        "Both nodes are back online. The deferred intent and the held intent resume automatically",
     ):
         waiting = [row["intent"] for row in stage.node(cast.institute).client().waiting()]
         deferred = next((intent for intent in waiting if intent != stage.held), "")
         if stage.held not in waiting or not deferred:
             raise DemoError(
-                f"other intents wait at the institute than the deferred one and the held one: {waiting}"
+                f"Expected one deferred intent and one held intent at the institute, but found: {waiting}"
             )
         for organization in (cast.north, cast.board):
             stage.node(organization).start()
@@ -269,10 +282,15 @@ def bring_both_back(stage: Stage) -> None:
 
 def _went_on(stage: Stage, claim: str, intent: str, run: Run, asset: str, outcome: str) -> None:
     metadata = run.made[asset]
-    stage.story.say(f"{asset} -> {outcome} under the same intent {intent[:16]}; the next run makes it")
+    stage.story.say(
+        f"{asset} -> {outcome} under the same intent ({intent[:16]}). The next run materializes the asset."
+    )
     stage.story.claim(
         claim,
-        {"by itself": outcome == "execute", "the same intent": metadata["comity/intent"] == intent},
+        {
+            "the intent resumed automatically": outcome == "execute",
+            "the same intent was used": metadata["comity/intent"] == intent,
+        },
         records=made_under(metadata),
         runs={"executed": run.id},
     )

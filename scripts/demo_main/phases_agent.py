@@ -23,7 +23,8 @@ def query(stage: Stage) -> None:
     cast, story = stage.cast, stage.story
     agent, institute = cast.agent, cast.institute
     with story.phase(
-        "mcp", "The agent works through `comity mcp`. Its operator narrows, suspends and resumes it"
+        "mcp",
+        "The agent works through `comity mcp`. Its operator narrows its access, suspends it, and resumes it",
     ):
         variables = institute.place / "agent.env"
         stage.comity(
@@ -61,16 +62,16 @@ def _work(stage: Stage, session: Session) -> None:
     counted = session.call("query", sql=DEATHS)
     draft = session.call("make", sql=MEDIANS, asset="drafts/medians")
     stage.story.say(
-        f"`assets` lists {' and '.join(tables)}. A query for patients and deaths -> {_outcome(counted)}: "
-        f"{' and '.join(str(n) for row in counted['rows'] for n in row)}. "
-        f"It makes drafts/medians from survival -> {_outcome(draft)}: {draft['rows_made']} rows"
+        f"The `assets` tool lists {' and '.join(tables)}. The agent counts patients and deaths ->"
+        f" {_outcome(counted)}: {' and '.join(str(n) for row in counted['rows'] for n in row)}. It then"
+        f" creates drafts/medians from survival -> {_outcome(draft)}: {draft['rows_made']} rows."
     )
     stage.story.claim(
         "agent_queried",
         {
-            "only the delegated tables": tables == ["drafts/events_by_ecog", "survival"],
-            "it got one row": counted["outcome"] == "execute" and len(counted["rows"]) == 1,
-            "it made a draft": (draft["outcome"], draft["rows_made"]) == ("execute", 2),
+            "only delegated tables are listed": tables == ["drafts/events_by_ecog", "survival"],
+            "the query returned one row": counted["outcome"] == "execute" and len(counted["rows"]) == 1,
+            "the agent created a draft": (draft["outcome"], draft["rows_made"]) == ("execute", 2),
         },
         records={"draft": draft["version"]},
     )
@@ -80,11 +81,11 @@ def _narrow(stage: Stage, session: Session) -> None:
     done = _as_operator(stage, "narrow", "--read", "survival")
     again = session.call("query", sql=DEATHS)
     stage.story.say(
-        f"the operator narrows the agent: it may read only survival. The same query -> {_outcome(again)}"
+        f"The operator narrows the agent's read access to `survival`. The same query -> {_outcome(again)}"
     )
     stage.story.claim(
         "agent_narrowed",
-        {"the query gets no rows": (again["code"], again["rows"]) == ("table_unknown", [])},
+        {"the query returned no rows": (again["code"], again["rows"]) == ("table_unknown", [])},
         records={"credential": done["credentials"][0]["credential"]},
     )
 
@@ -108,18 +109,18 @@ def _suspend(stage: Stage, session: Session) -> None:
     answer, members = making.result(), sorted(suspension["acknowledged"])
     files = list((cast.institute.place / "drafts").rglob("simulation*"))
     stage.story.say(
-        "the agent has a permit for drafts/simulation, and its statement runs. The operator suspends the agent; "
-        "acknowledged by "
-        f"{', '.join(cast.titles[member] for member in members)}. The statement ends -> {_outcome(answer)}; "
-        f"its result is {'kept' if files or answer['version'] else 'discarded'}"
+        "The agent has a permit for drafts/simulation, and its SQL statement is running. The operator"
+        " suspends the agent, and these members acknowledge the suspension:"
+        f" {', '.join(cast.titles[member] for member in members)}. The statement stops ->"
+        f" {_outcome(answer)}. Its result is {'kept' if files or answer['version'] else 'discarded'}."
     )
     stage.story.claim(
         "agent_suspended",
         {
-            "during its work": was_running,
-            "all members acknowledged": members == sorted(cast.titles),
-            "the agent is told": answer["code"] == "agent_suspended",
-            "the result is discarded": not answer["version"] and not files,
+            "the statement was running at the time": was_running,
+            "all members acknowledged the suspension": members == sorted(cast.titles),
+            "the agent was notified": answer["code"] == "agent_suspended",
+            "the result was discarded": not answer["version"] and not files,
         },
         records={"suspension": suspension["record"]},
     )
@@ -135,17 +136,17 @@ def _resume(stage: Stage, session: Session) -> None:
     answer = session.call("query", sql=MEDIANS)
     days = ", ".join(f"{of['cell']}: {days:g} days" for of, days in answer["rows"])
     stage.story.say(
-        f"the operator resumes the agent. A query for the median survival -> {_outcome(answer)}: {days}"
+        f"The operator resumes the agent. A query for median survival -> {_outcome(answer)}: {days}"
     )
     shown = stage.comity(institute, "agent", "show", agent.path, "--home", institute.home)
     calls = [f"{call['tool']} {_outcome(call)}" for call in reversed(shown["calls"])]
-    stage.story.say(f"`comity agent show` lists its calls: {', '.join(calls)}")
+    stage.story.say(f"`comity agent show` lists the agent's calls: {', '.join(calls)}")
     worked = ["assets done", "query execute", "make execute"]
     stage.story.claim(
         "agent_resumed",
         {
-            "it works again": answer["outcome"] == "execute" and bool(days),
-            "still narrowed": issued["reads"] == [f"{institute.member}/survival"],
+            "the agent can query again": answer["outcome"] == "execute" and bool(days),
+            "the agent's access is still narrowed": issued["reads"] == [f"{institute.member}/survival"],
             "all calls are listed": calls
             == [*worked, "query table_unknown", "make agent_suspended", "query execute"],
         },

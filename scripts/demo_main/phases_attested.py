@@ -45,7 +45,7 @@ def attest(stage: Stage) -> None:
         command = [program("comity"), *words]
         done = stage.supervisor.run(command, institute.account, env | variables, folder, COMMAND_S)
         if done.status not in (0, os.EX_TEMPFAIL):
-            raise DemoError(f"comity exec ended with status {done.status}:\n{done.errors}")
+            raise DemoError(f"`comity exec` exited with status {done.status}:\n{done.errors}")
         return done.status
 
     def tell(what: str, standing: str) -> None:
@@ -57,7 +57,9 @@ def attest(stage: Stage) -> None:
         answer = f"{view['outcome']} at tier {evidence['tier']}, intent {view['intent'][:16]}"
         story.say(f"{what} -> {answer}. {deciding}")
 
-    with story.phase("attested", "The institute's report needs tier 1: code that the board recognises"):
+    with story.phase(
+        "attested", "The institute's report requires tier 1, which means code that the board recognizes"
+    ):
         found_further(stage, REVIEWED, institute, board, publisher=board.member)
         for name, text in FILES.items():
             for parent in (folder / name).parents[: name.count("/")]:
@@ -67,37 +69,49 @@ def attest(stage: Stage) -> None:
         (folder / "python").symlink_to(sys.executable)
         stage.comity(institute, "node", "status", "--until", "all", *here)
         step(PATH=str(folder))
-        tell("`comity exec` with a Python that it cannot measure", "deferred")
+        tell("`comity exec` runs with a Python interpreter that it cannot measure", "deferred")
         intent = answers[0]["intent"]
         step()
-        until(lambda: bool(publisher.intent(intent)["evidence"]), MEET_S, "the board to have the evidence")
+        until(lambda: bool(publisher.intent(intent)["evidence"]), MEET_S, "the board to receive the evidence")
         values = stage.comity(board, "reference", "publish", "--from-intent", intent, *there)["record"]
-        tell("the step measures itself, and the board publishes its values", "permitted")
+        tell(
+            "The step measures its environment, and the board publishes the measurements as reference values",
+            "permitted",
+        )
         step(PYTHONPATH="changed")
-        tell("before the work begins, the package `rounding` changes from 1.0 to 1.1", "deferred")
+        tell("Before the step starts, the `rounding` package changes from version 1.0 to 1.1", "deferred")
         early = (folder / "report.csv").exists()
         with _software_tpm(stage) as attester:
             status = step(int(MEET_S), COMITY_ATTESTER=attester)
-        tell(f"the step runs with 1.0 again{' and with swtpm' if attester else ''}", "permitted")
+        tell(
+            f"The step runs with version 1.0 again{', this time with swtpm' if attester else ''}", "permitted"
+        )
         outcomes = [(answer["outcome"], answer["tier"]) for answer in answers]
         seen = {
-            "one intent": {answer["intent"] for answer in answers} == {intent},
-            "deferred and admitted, twice": outcomes == [("defer", 0), ("execute", 1)] * 2,
-            "the code stayed the same": answers[2].get("code_recognised") is True,
-            "made only in the end": status == 0 and not early,
+            "all attempts used the same intent": {answer["intent"] for answer in answers} == {intent},
+            "the step was deferred and then permitted, twice": outcomes == [("defer", 0), ("execute", 1)] * 2,
+            "the step's code did not change": answers[2].get("code_recognised") is True,
+            "only the last attempt wrote the report": status == 0 and not early,
         }
         story.claim("evidence_decided", seen, records={"intent": intent, "values": values}, runs={"run": run})
         if attester:
-            why = stage.commands.run(institute.account, folder, "comity", "why", "report", *here).output
-            story.say("`comity why report` marks the deciding line. This TPM has no maker's certificate:")
-            for line in why[why.find("  evidence:") :].partition("  started:")[0].splitlines():
-                story.show(line[2:])
-            seen = {
-                "a quote of tier 1": "evidence: tpm2, tier 1" in why,
-                "marked as software": "-> maker: This is a software TPM" in why,
-                "fresh": "The evidence is fresh." in why,
-            }
-            story.claim("software_tpm_quoted", seen, records={"ask": answers[3]["ask"]})
+            _check_quote(stage, answers[3])
+
+
+def _check_quote(stage: Stage, evidence: dict[str, Any]) -> None:
+    """Print each check of the software TPM's quote, and confirm that the vendor check limits it to tier 1."""
+    stage.story.say("This TPM has no vendor certificate. The arrow marks the check that limits its tier:")
+    for line in evidence["lines"]:
+        stage.story.show(f"{'->' if line['deciding'] else '  '} {line['check']}: {line['text']}")
+    deciding = [line for line in evidence["lines"] if line["deciding"]]
+    seen = {
+        "the quote is rated tier 1": (evidence["type"], evidence["tier"]) == ("tpm2", 1),
+        "the TPM is identified as a software TPM": any(
+            line["check"] == "maker" and "software TPM" in line["text"] for line in deciding
+        ),
+        "the evidence is fresh": evidence["freshness"] == "fresh",
+    }
+    stage.story.claim("software_tpm_quoted", seen, records={"ask": evidence["ask"]})
 
 
 @contextmanager
@@ -105,7 +119,7 @@ def _software_tpm(stage: Stage) -> Generator[str]:
     """Run swtpm as the institute. Yields the value for COMITY_ATTESTER, which is empty without swtpm."""
     institute, swtpm = stage.cast.institute, shutil.which("swtpm")
     if swtpm is None:
-        stage.story.say("this machine has no swtpm, so the demo shows no quote of a TPM")
+        stage.story.say("Skipping the TPM quote, because swtpm is not installed.")
         yield ""
         return
     folder, env = institute.place / REVIEWED, program_environment(institute)

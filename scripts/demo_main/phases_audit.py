@@ -31,30 +31,32 @@ def _verify(stage: Stage, *words: str | Path) -> Finished:
 def audit(stage: Stage) -> None:
     story, cast = stage.story, stage.cast
     with story.phase(
-        "audit", "An auditor asks the institute for all decisions, and verifies the answer offline"
+        "audit", "An auditor requests a report of all the institute's decisions and verifies it offline"
     ):
         summary = _report(stage, cast.institute.home, "audit")
         done = _verify(stage, stage.results / "audit")
         checked = json.loads(done.output or "{}")
-        story.say(", ".join(f"{count} {outcome}" for outcome, count in summary["totals"].items()))
+        totals = ", ".join(f"{count} {outcome}" for outcome, count in summary["totals"].items())
+        story.say(f"Report rows by outcome: {totals}")
         story.say(
-            f"{checked.get('rows')} rows, {checked.get('rows_unproved')} without proof; level {checked.get('level')}."
-            f" The votes of {len(summary['votes'])} members name no intent that is missing"
+            f"The report has {checked.get('rows')} rows, of which {checked.get('rows_unproved')} have"
+            f" no proof. Verification level: {checked.get('level')}. The votes of {len(summary['votes'])}"
+            " members do not refer to any missing intents."
             if done.status == 0
             else f"comity verify: {done.errors}"
         )
         witnesses = sorted({witness["member"] for witness in summary["log"]["witnesses"]})
-        story.say(f"its log was cosigned by {', '.join(witnesses)}")
+        story.say(f"The institute's log was cosigned by {', '.join(witnesses)}.")
         for part, reasons in summary["headline"]["reasons"].items():
             story.say(f"{part}: {'yes' if summary['headline'][part] else 'no'}. {' '.join(reasons)}")
         story.claim(
             "audit_verified",
             {
                 "verified": done.status == 0,
-                "every row is proved": checked.get("rows_unproved") == 0,
-                "the partners were asked": bool(summary["votes"]),
-                "nothing is missing": not summary["missing"],
-                "partners have cosigned the whole log": bool(witnesses) and not summary["log"]["unwitnessed"],
+                "every row has a proof": checked.get("rows_unproved") == 0,
+                "the partners were queried": bool(summary["votes"]),
+                "no records are missing": not summary["missing"],
+                "partners cosigned the entire log": bool(witnesses) and not summary["log"]["unwitnessed"],
             },
             records={"survival_actuation": stage.survival},
         )
@@ -86,18 +88,18 @@ def _find_people(stage: Stage) -> None:
     authors, reviewers = named("execute", "authors"), named("execute", "reviewers")
     approvers = named("result_approved", "approved_by")
     stage.story.say(
-        f"the report says that {', '.join(authors)} wrote the code of outcomes, that {', '.join(reviewers)} reviewed"
-        f" it, and that {', '.join(approvers)} approved the result"
+        f"The report shows that {', '.join(authors)} wrote the code for `outcomes`, {', '.join(reviewers)}"
+        f" reviewed it, and {', '.join(approvers)} approved the result."
     )
     officer = [cast.institute_officer.spiffe]
     stage.story.claim(
         "report_names_people",
         {
-            "the author": authors == [cast.agent.spiffe],
-            "the reviewer": reviewers == [cast.reviewer.spiffe],
-            "the look": named("looked", "looked_by") == officer,
-            "the approval": approvers == officer,
-            "the copy names the approver": named("copied", "approved_by") == officer,
+            "the author is listed": authors == [cast.agent.spiffe],
+            "the reviewer is listed": reviewers == [cast.reviewer.spiffe],
+            "the officer who viewed the rows is listed": named("looked", "looked_by") == officer,
+            "the approver is listed": approvers == officer,
+            "the copy lists its approver": named("copied", "approved_by") == officer,
         },
         records={"outcomes_actuation": stage.outcomes},
     )
@@ -106,7 +108,8 @@ def _find_people(stage: Stage) -> None:
 def hide(stage: Stage) -> None:
     story, institute = stage.story, stage.cast.institute
     with story.phase(
-        "removal", "The institute's operator removes a refusal and renumbers the rest. The auditor finds it"
+        "removal",
+        "The institute's operator deletes a refusal and renumbers the log. The auditor detects the change",
     ):
         earlier, later, copy = (
             stage.results / "audit",
@@ -122,8 +125,9 @@ def hide(stage: Stage) -> None:
         summary = _report(stage, copy, later.name)
         shutil.rmtree(copy)
         story.say(
-            f"SQL on a copy of the node directory removes the refusal {row['decision'][:16]}, with its intent and"
-            f" votes. A report from that copy names {summary['missing_count']} missing records, and has no witness"
+            "In a copy of the node directory, the operator uses SQL to delete refusal"
+            f" {row['decision'][:16]} along with its intent and votes. A report generated from that copy"
+            f" lists {summary['missing_count']} missing records and has no witnesses."
         )
         story.show(f"comity verify {later} --after {earlier}")
         done = _verify(stage, later, "--after", earlier)
@@ -132,10 +136,10 @@ def hide(stage: Stage) -> None:
         story.claim(
             "removal_found",
             {
-                "the later report lacks the row": row["record"]
+                "the row is missing from the later report": row["record"]
                 not in (later / "decisions.jsonl").read_text(encoding="utf-8"),
-                "the auditor's command fails": done.status == 1,
-                "it names the refusal": bool(named),
+                "verification fails": done.status == 1,
+                "the error identifies the refusal": bool(named),
             },
             records={"removed_refusal": row["decision"]},
         )

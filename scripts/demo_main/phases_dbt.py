@@ -18,7 +18,7 @@ def transform(stage: Stage) -> None:
     """Run the dbt project of Clinic South. Its models read the release, which a Python asset has made."""
     south, story = stage.cast.south, stage.story
     with story.phase(
-        "dbt", "Clinic South's analysts make a report with dbt, from what their clinic has released"
+        "dbt", "Clinic South's analysts use dbt to build a report from the clinic's released data"
     ):
         project = south.project_folder
         environment = environment_of(south, stage.cast.exchange, OFFLINE)
@@ -40,21 +40,23 @@ def transform(stage: Stage) -> None:
                 [program(words[0]), *words[1:]], south.account, environment, project / "dbt", RUN_S
             )
             if done.status != 0:
-                raise DemoError(f"{' '.join(words)} ended with status {done.status}:\n{done.errors[-4000:]}")
+                raise DemoError(f"{' '.join(words)} exited with status {done.status}:\n{done.errors[-4000:]}")
         run = stage.worker(south).read("transform")
         require_made(run, "by_sex")
         metadata = run.made["by_sex"]
         record = stage.record(south, metadata["comity/record"])
         content = record["body"]["content"]
         story.say(
-            f"by_sex -> {metadata['comity/outcome']}: {content['rows']} rows, columns {', '.join(content['columns'])}. "
-            "excerpt -> refuse: it would hold single patients, and no policy classes it. dbt leaves it out"
+            f"by_sex -> {metadata['comity/outcome']}: {content['rows']} rows, columns"
+            f" {', '.join(content['columns'])}. excerpt -> refuse: the model would contain patient-level"
+            " rows, and no policy classifies it, so dbt skips it."
         )
         story.claim(
             "models_decided",
             {
-                "one model is made": set(run.made) == {"by_sex"},
-                "from the release": metadata["comity/inputs"][0]["asset"] == f"{south.member}/released",
+                "exactly one model was built": set(run.made) == {"by_sex"},
+                "the model read the released data": metadata["comity/inputs"][0]["asset"]
+                == f"{south.member}/released",
             },
             records={
                 "intent": metadata["comity/intent"],

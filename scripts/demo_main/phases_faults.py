@@ -23,7 +23,7 @@ def export(stage: Stage) -> None:
     """Export the lineage of `survival`, and have somebody verify it who has only the bundle and the roots."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "verify", "A stranger verifies the lineage of survival, with a bundle, the roots, and no node"
+        "verify", "A third party verifies the lineage of `survival` using only a bundle and the roots file"
     ):
         bundle, roots = stage.results / "survival.bundle", stage.results / "roots.toml"
         asset = f"{cast.institute.member}/survival"
@@ -48,17 +48,18 @@ def export(stage: Stage) -> None:
             done, again = pool.map(verify, (bundle, flipped))
         report: dict[str, Any] = json.loads(done.output) if done.output.strip() else {}
         story.say(
-            f"{lineage.records} records, {len(lineage.made)} of them of something that was made; level "
-            f"{report.get('level')}: {report.get('votes_rejudged')} votes were judged again, with the same "
-            f"result; roots {str(report.get('fingerprint'))[:16]}"
+            f"The bundle contains {lineage.records} records, including {len(lineage.made)} materialization"
+            f" records. Verification level: {report.get('level')}. Re-evaluating"
+            f" {report.get('votes_rejudged')} votes gave the same results. Roots fingerprint:"
+            f" {str(report.get('fingerprint'))[:16]}"
         )
-        story.say(f"with one bit changed: status {again.status}, {_error_of(again)}")
+        story.say(f"With one bit flipped, verification exits with status {again.status}. {_error_of(again)}")
         story.claim(
             "bundle_verified",
             {
                 "verified": done.status == 0,
-                "judged again": report.get("level") == "re-judged",
-                "a changed bit is found": again.status != 0,
+                "the votes were re-evaluated": report.get("level") == "re-judged",
+                "a flipped bit is detected": again.status != 0,
             },
             records={"survival_actuation": stage.survival}
             | {f"{version.member}/{version.name}": version.id for version in lineage.made},
@@ -88,10 +89,12 @@ def _error_of(done: Finished) -> str:
 def tamper(stage: Stage) -> None:
     """Change a value in a partner's file. The file stays readable, but every reader refuses it."""
     cast, story = stage.cast, stage.story
-    with story.phase("tamper", "One value in Clinic South's file is changed, and the file stays readable"):
+    with story.phase(
+        "tamper", "One value in Clinic South's file is tampered with. The file is still readable"
+    ):
         story.say(
-            "from here on the institute makes enrolment, a small asset of its own: how many patients each clinic has "
-            "released. It reads both clinics' files anew each time"
+            "From here on, the institute materializes `enrolment`, a small asset that counts the patients"
+            " each clinic has released. Each run reads both clinics' files again."
         )
         path = cast.exchange / cast.south.member / "released.parquet"
         with one_value_changed(path, "time") as change:
@@ -99,24 +102,26 @@ def tamper(stage: Stage) -> None:
         failure = run.failure()
         causes = failure.get("comity/causes", [])
         story.say(
-            f"{path.parent.name}/{path.name}, row {change.row}: {change.column} {change.before} became {change.after}; "
-            f"the institute's read -> {failure.get('comity/outcome')}: {spelled(causes)}"
+            f"In row {change.row} of {path.parent.name}/{path.name}, `{change.column}` changes from"
+            f" {change.before} to {change.after}. The institute reads the file ->"
+            f" {failure.get('comity/outcome')}: {spelled(causes)}"
         )
         intent = stage.intent(failure["comity/intent"])
         again = stage.make("make_enrolment")
         require_made(again, "enrolment")
         metadata = again.made["enrolment"]
         story.say(
-            f"after the file is restored: enrolment -> {metadata['comity/outcome']}, under the same intent"
+            f"After the file is restored: enrolment -> {metadata['comity/outcome']}, under the same intent."
         )
         story.claim(
             "tampered_input_refused",
             {
-                "still readable": change.still_readable,
+                "the file was still readable": change.still_readable,
                 "nothing was made": run.status == "FAILURE" and not run.made,
-                "because of its content": "content_changed" in run.codes("comity/causes"),
-                "of that very input": failure.get("comity/input") == f"{cast.south.member}/released",
-                "then the same intent": metadata["comity/intent"] == intent["intent"],
+                "the changed content is the cause": "content_changed" in run.codes("comity/causes"),
+                "the affected input is reported": failure.get("comity/input")
+                == f"{cast.south.member}/released",
+                "the retry used the same intent": metadata["comity/intent"] == intent["intent"],
             },
             records={
                 "intent": intent["intent"],
@@ -131,7 +136,8 @@ def replay(stage: Stage) -> None:
     """Put back a partner's older file. Its bytes are genuine, but the decision was about the newest file."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "replay", "Clinic South corrects a follow-up and releases again. Then its older file is put back"
+        "replay",
+        "Clinic South corrects a follow-up time and releases again. Its old file then replaces the new one",
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
         older, beside = path.read_bytes(), sidecar_of(path).read_bytes()
@@ -147,24 +153,29 @@ def replay(stage: Stage) -> None:
             run = stage.make("make_enrolment")
         failure = run.failure()
         causes = failure.get("comity/causes", [])
-        story.say(f"{said_of_it}; released again; then the older file is put back with its records")
-        story.say(f"the institute's read -> {failure.get('comity/outcome')}: {spelled(causes)}")
+        story.say(
+            f"{said_of_it}. The clinic releases the new version, which is then replaced by the old file and"
+            " its records."
+        )
+        story.say(f"The institute reads the file -> {failure.get('comity/outcome')}: {spelled(causes)}")
         again = stage.make("make_enrolment")
         require_made(again, "enrolment")
         metadata = again.made["enrolment"]
         read = [source["actuation"] for source in metadata["comity/inputs"]]
         story.say(
-            f"after the newest file is restored: enrolment -> {metadata['comity/outcome']}, under the same intent"
+            f"After the latest file is restored: enrolment -> {metadata['comity/outcome']}, under the same"
+            " intent."
         )
         story.claim(
             "replayed_input_refused",
             {
                 "the files differ": change.differ,
                 "nothing was made": run.status == "FAILURE" and not run.made,
-                "because it is another generation": "lineage_of_another" in run.codes("comity/causes"),
-                "of that very input": failure.get("comity/input") == f"{cast.south.member}/released",
-                "then the same intent": metadata["comity/intent"] == failure.get("comity/intent"),
-                "from the newest": newer.made["released"]["comity/record"] in read,
+                "the version mismatch is the cause": "lineage_of_another" in run.codes("comity/causes"),
+                "the affected input is reported": failure.get("comity/input")
+                == f"{cast.south.member}/released",
+                "the retry used the same intent": metadata["comity/intent"] == failure.get("comity/intent"),
+                "the retry read the latest version": newer.made["released"]["comity/record"] in read,
             },
             records={
                 "intent": metadata["comity/intent"],

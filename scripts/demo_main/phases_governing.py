@@ -20,12 +20,13 @@ from demo_main.stage import Stage
 def introduce_ballots(stage: Stage) -> None:
     """All four sign the next epoch. It is the last one that needs everybody."""
     cast, story = stage.cast, stage.story
-    with story.phase("ballots", "All four agree that from now on a quorum of them can change the coalition"):
+    with story.phase("ballots", "All four members agree that a quorum can change the coalition from now on"):
         others = (cast.north, cast.south, cast.board)
         _change(stage, cast.institute, others, "one_may_be_away", "coalition", "upgrade", "--ballots")
         status = stage.node(cast.institute).client().status()
         story.say(
-            f"epoch {status['epoch']} is in force: the next change needs {status['quorum']} of 4 members"
+            f"Configuration version (epoch) {status['epoch']} is active. The next change requires"
+            f" {status['quorum']} of 4 members."
         )
 
 
@@ -39,7 +40,8 @@ def change_policy(stage: Stage) -> None:
     """A clinic proposes a rule while the Ethics Board is offline. Two others sign, and the next run is held to it."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "new_rule", "The Ethics Board's node is killed. Clinic North proposes a rule, and the others agree"
+        "new_rule",
+        "The Ethics Board's node is killed. Clinic North proposes a rule, and the remaining members sign it",
     ):
         stage.node(cast.board).kill()
         north = cast.north
@@ -55,15 +57,15 @@ def change_policy(stage: Stage) -> None:
         decision = stage.decision(cast.institute, metadata["comity/permit"])
         sentences = {cause["message"] for vote in decision["votes"] for cause in _causes(vote)}
         story.say(
-            f"{DRAFT} -> {metadata['comity/outcome']}, without a restart of any node: "
-            f"{metadata.get('comity/rows_withheld')} row withheld. {' '.join(sorted(sentences))}"
+            f"Without restarting any node: {DRAFT} -> {metadata['comity/outcome']},"
+            f" {metadata.get('comity/rows_withheld')} row withheld. {' '.join(sorted(sentences))}"
         )
         story.claim(
             "policy_changed",
             {
-                "the board is down": not stage.node(cast.board).up,
-                "decided in the new epoch": decision["epoch"] == epoch,
-                "by the new rule": (metadata["comity/outcome"], metadata.get("comity/rows_withheld"))
+                "the board's node is down": not stage.node(cast.board).up,
+                "the decision used the new epoch": decision["epoch"] == epoch,
+                "the new rule was applied": (metadata["comity/outcome"], metadata.get("comity/rows_withheld"))
                 == ("restrict", 1),
             },
             records={"epoch": epoch, **made_under(metadata)},
@@ -74,7 +76,10 @@ def change_policy(stage: Stage) -> None:
 def dismiss(stage: Stage) -> None:
     """The others dismiss the Ethics Board, which is still offline. Then they decide as three."""
     cast, story = stage.cast, stage.story
-    with story.phase("dismissed", "The Ethics Board stays silent. The others dismiss it, and go on as three"):
+    with story.phase(
+        "dismissed",
+        "The Ethics Board remains offline. The other three members dismiss it and continue without it",
+    ):
         others = (cast.north, cast.institute)
         words = ("coalition", "dismiss", cast.board.member)
         epoch = _change(stage, cast.south, others, "partner_silent", *words)
@@ -87,15 +92,15 @@ def dismiss(stage: Stage) -> None:
         decision = stage.decision(cast.institute, metadata["comity/permit"])
         voters = {vote["member"] for vote in decision["votes"]}
         story.say(
-            f"epoch {status['epoch']} has {len(members)} members; enrolment -> {metadata['comity/outcome']} with "
-            f"{len(voters)} votes of {status['quorum']}"
+            f"Epoch {status['epoch']} has {len(members)} members. enrolment -> {metadata['comity/outcome']}"
+            f" with {len(voters)} votes (quorum {status['quorum']})."
         )
         story.claim(
             "member_dismissed",
             {
-                "it is no member": members == {peer.member for peer in (cast.south, *others)},
-                "decided in the new epoch": decision["epoch"] == epoch,
-                "by all who are left": voters == members,
+                "the board is no longer a member": members == {peer.member for peer in (cast.south, *others)},
+                "the decision used the new epoch": decision["epoch"] == epoch,
+                "all remaining members voted": voters == members,
             },
             records={"epoch": epoch, **made_under(metadata)},
             runs={"decided": run.id},
@@ -131,7 +136,7 @@ def _change(
         until(
             lambda kept=kept: len(read_coalition(kept).epochs) > proposal["epoch"],
             MEET_S,
-            f"{organization.title} to be in epoch {proposal['epoch']}",
+            f"{organization.title} to activate epoch {proposal['epoch']}",
         )
     draft: str = proposal["draft"]
     return draft

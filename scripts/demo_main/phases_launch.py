@@ -14,7 +14,7 @@ def ask(stage: Stage) -> None:
     load_service(stage, cast.institute)
     with story.phase(
         "asked",
-        "Somebody clicks in Clinic North's Dagster, and somebody copies the steward's ticket from a run",
+        "Someone launches a run from Clinic North's Dagster UI, and someone reuses the steward's ticket",
     ):
         service = stage.service(cast.north)
         place = service.web.find("release")
@@ -24,25 +24,31 @@ def ask(stage: Stage) -> None:
         first = service.wait_for(clicked, "FAILURE", outcome="refuse")
         second = service.wait_for(copied, "FAILURE", outcome="refuse")
         runs = {"clicked": service.read(clicked), "copied": service.read(copied)}
-        story.say(f"the click, for released -> {first.tags['comity/outcome']}: {first.tags['comity/reason']}")
         story.say(
-            f"the run with the copied ticket -> {second.tags['comity/outcome']}: {second.tags['comity/reason']}"
+            f"The run launched from the UI: released -> {first.tags['comity/outcome']}"
+            f" ({first.tags['comity/reason']})"
+        )
+        story.say(
+            f"The run with the reused ticket -> {second.tags['comity/outcome']}"
+            f" ({second.tags['comity/reason']})"
         )
         began = {name: "PIPELINE_START" in run.events for name, run in runs.items()}
         story.claim(
             "ticket_required",
             {
-                "refused, for nobody asked": "nobody_asked" in first.tags["comity/reason"].split(", "),
-                "it did not begin": not began["clicked"] and not runs["clicked"].made,
+                "the run was refused because it had no ticket": "nobody_asked"
+                in first.tags["comity/reason"].split(", "),
+                "the run did not start": not began["clicked"] and not runs["clicked"].made,
             },
             runs={"clicked": clicked},
         )
         story.claim(
             "second_run_refused",
             {
-                "refused, for the ticket is used": second.tags["comity/reason"] == "ticket_used",
-                "with the very ticket": second.tags[TICKET_TAG] == ticket,
-                "it did not begin": not began["copied"] and not runs["copied"].made,
+                "the run was refused because the ticket was already used": second.tags["comity/reason"]
+                == "ticket_used",
+                "the run used the same ticket": second.tags[TICKET_TAG] == ticket,
+                "the run did not start": not began["copied"] and not runs["copied"].made,
             },
             runs={"first": stage.launched, "second": copied},
         )

@@ -14,7 +14,9 @@ PREVIEW: Final = "pr-12"
 def preview(stage: Stage) -> None:
     """Make an asset in a preview. Production has none of it, and nothing of it is left at the end."""
     institute, story = stage.cast.institute, stage.story
-    with story.phase("preview", "A pull request of the institute makes enrolment in a preview"):
+    with story.phase(
+        "preview", "A pull request at the institute materializes `enrolment` in a preview environment"
+    ):
         home = ("--home", institute.home)
         stage.comity(institute, "preview", "start", PREVIEW, "--class", "data-steward", *home)
         token = institute.place / f"{PREVIEW}.token"
@@ -31,17 +33,20 @@ def preview(stage: Stage) -> None:
         file_names = {path.name for path in apart.iterdir()}
         stage.comity(institute, "preview", "end", PREVIEW, "--folder", institute.assets, "--yes", *home)
         story.say(
-            f"enrolment -> {metadata['comity/outcome']} in {realm}, with a token for that realm alone. "
-            "Then the preview ends: its data is deleted, and its credential and its token are revoked"
+            f"enrolment -> {metadata['comity/outcome']} in {realm}, using a token that is valid only in that"
+            " environment. When the preview is closed, its data is deleted and its credential and token are"
+            " revoked."
         )
         story.claim(
             "preview_apart",
             {
-                "made in the preview": stage.record(institute, metadata["comity/record"])["header"]["realm"]
+                "the asset was materialized in the preview": stage.record(
+                    institute, metadata["comity/record"]
+                )["header"]["realm"]
                 == realm,
-                "beside production": "enrolment.parquet" in file_names
+                "the output was kept separate from production": "enrolment.parquet" in file_names
                 and not (institute.assets / "enrolment.parquet").exists(),
-                "nothing is left": not apart.exists(),
+                "the preview's data was deleted": not apart.exists(),
             },
             records={
                 "intent": metadata["comity/intent"],

@@ -28,12 +28,14 @@ def review(stage: Stage) -> None:
     """Clinic South reviews the institute's code from a checkout of its own: at first, and after the agent's change."""
     cast, story = stage.cast, stage.story
     institute, project = cast.institute, cast.institute.project_folder
-    with story.phase("review", "An agent changes a transformation. The clinic that owns the data reviews it"):
+    with story.phase(
+        "review", "An agent changes a transformation. The clinic that owns the data reviews the change"
+    ):
         _issue_approver(stage, cast.reviewer, "data-steward")
         code = (project / FILE).read_bytes()
         first = _review(stage, code)
         metadata = _make(stage).made[ASSET]
-        story.say(f"{cast.reviewer.spiffe} has reviewed the code of {ASSET} -> {metadata['comity/outcome']}")
+        story.say(f"{cast.reviewer.spiffe} has reviewed the code. {ASSET} -> {metadata['comity/outcome']}")
         code = code.replace(BEFORE.encode(), AFTER.encode())
         authorship = _sign_as_author(stage, code)
         institute.account.file(project / FILE, code)
@@ -41,13 +43,13 @@ def review(stage: Stage) -> None:
         failure = held.failure()
         needs = spelled(failure.get("comity/needs", []))
         story.say(
-            f"the agent changes {BEFORE} to {AFTER}, and signs as the author. {ASSET} -> "
-            f"{failure.get('comity/outcome')}: {needs}"
+            f"The agent changes {BEFORE} to {AFTER} and signs as the author. {ASSET} ->"
+            f" {failure.get('comity/outcome')}. Waiting for: {needs}"
         )
         seen = {
             "deferred": failure.get("comity/outcome") == "defer" and not held.made,
-            "the file is named": f"changed {FILE}" in needs,
-            "the reviewer is named": f"{cast.reviewer.spiffe} can review" in needs,
+            "the changed file is reported": FILE in needs,
+            "an eligible reviewer is suggested": cast.reviewer.path in needs,
         }
         story.claim("change_deferred", seen, records={"authorship": authorship}, runs={"deferred": held.id})
         second = _review(stage, code)
@@ -57,15 +59,15 @@ def review(stage: Stage) -> None:
         versions = [run.made[ASSET] for run in (once, twice)]
         stage.outcomes = versions[-1]["comity/record"]
         story.say(
-            f"the reviewer signs once, from a checkout at {cast.south.title}. "
-            f"{ASSET} -> {versions[0]['comity/outcome']}. "
-            f"The project gets an unrelated file, and the review covers the next run -> {versions[1]['comity/outcome']}"
+            f"The reviewer signs once, from a checkout at {cast.south.title}. {ASSET} ->"
+            f" {versions[0]['comity/outcome']}. After an unrelated file is added to the project, the review"
+            f" still covers the next run -> {versions[1]['comity/outcome']}"
         )
         (before,), (after,), (signed,) = first["code"], second["code"], second["statements"]
         seen = {
-            "the code digest has changed": before["digest"] != after["digest"],
-            "the reviewer saw the author": after["authors"] == [cast.agent.spiffe],
-            "two decisions": versions[0]["comity/permit"] != versions[1]["comity/permit"],
+            "the code digest changed": before["digest"] != after["digest"],
+            "the reviewer was shown the author": after["authors"] == [cast.agent.spiffe],
+            "each run had its own decision": versions[0]["comity/permit"] != versions[1]["comity/permit"],
             "the new code ran": "deaths" in pd.read_parquet(institute.assets / f"{ASSET}.parquet"),
         }
         runs = {"once": once.id, "twice": twice.id}
@@ -124,7 +126,10 @@ def approve(stage: Stage) -> None:
         folder / f"{ASSET}.parquet" for folder in (institute.assets, cast.exchange / institute.member)
     )
     with (
-        story.phase("result", "The result waits for the institute's officer. Then a sensor copies it"),
+        story.phase(
+            "result",
+            "The result waits for approval from the institute's officer. A sensor then copies it to partners",
+        ),
         closing(OfficersBrowser(stage.browser.program)) if stage.browser else nullcontext() as browser,
     ):
         stage.comity(
@@ -141,9 +146,16 @@ def approve(stage: Stage) -> None:
             rows = stage.node(institute).client().releases()
             return {who for row in rows if row.get("version") == stage.outcomes for who in row["who"]}
 
-        until(lambda: waits_for() == {"data-protection-officer"}, MEET_S, "only the officer to be missing")
+        until(
+            lambda: waits_for() == {"data-protection-officer"},
+            MEET_S,
+            "the officer's approval to be the only unmet requirement",
+        )
         early = any(copies())
-        story.say(f"{south.title} agrees to copies, as the owner. Version {stage.outcomes[:16]} still waits")
+        story.say(
+            f"{south.title} consents to copies as the data owner. Version {stage.outcomes[:16]} still needs"
+            " the officer's approval."
+        )
         if browser is not None:
             cells = browser.approve_result(stage.outcomes, stage.results / "result.png")
         else:
@@ -152,15 +164,18 @@ def approve(stage: Stage) -> None:
                 " ".join(row) for part in parts if part["name"] == "rows" for row in part["rows"]
             )
             _as(stage, officer, "release", "approve", ASSET, "--version", stage.outcomes)
-        way = "in the page" if browser is not None else "with `comity release show`"
-        story.say(f"{officer.title} looks at its rows {way}, and approves it")
-        until(lambda: all(copies()), RUN_S, "the sensor comity_copies to copy the result")
+        way = "in the web UI" if browser is not None else "with `comity release show`"
+        story.say(f"{officer.title.capitalize()} views the rows {way} and approves the version.")
+        until(lambda: all(copies()), RUN_S, "the comity_copies sensor to copy the result")
         table = pd.read_parquet(copy)
-        story.say(f"the sensor comity_copies has copied it, and partners now read {table.to_dict('records')}")
+        story.say(
+            "The comity_copies sensor has copied the result. Partners can now read:"
+            f" {table.to_dict('records')}"
+        )
         seen = {
-            "no copy before the approval": not early,
-            "the officer saw these rows": cells == " ".join(map(str, table.to_numpy().flat)),
-            "the copy has the approved bytes": copy.read_bytes() == own.read_bytes(),
+            "nothing was copied before the approval": not early,
+            "the officer saw the same rows": cells == " ".join(map(str, table.to_numpy().flat)),
+            "the copy matches the approved file": copy.read_bytes() == own.read_bytes(),
         }
         story.claim("result_approved", seen, records={"version": stage.outcomes})
     # From here on the institute makes each thing when the demo says so.

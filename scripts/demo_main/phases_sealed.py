@@ -50,7 +50,8 @@ def seal(stage: Stage) -> None:
     """Clinic South writes a sealed table. The Ethics Board gets a copy, and opens it under a permit."""
     south, board, story = stage.cast.south, stage.cast.board, stage.story
     with story.phase(
-        "sealed", "Clinic South seals its adverse events. The Ethics Board opens its copy under a permit"
+        "sealed",
+        "Clinic South seals (encrypts) its adverse events. The Ethics Board decrypts a copy under a permit",
     ):
         stage.comity(south, "node", "backup", "sealing.backup", "--home", south.home)
         issue_automation(stage, board)
@@ -62,15 +63,16 @@ def seal(stage: Stage) -> None:
         read = _board_reads(stage, int(MEET_S))
         copy = (board.place / FILE).read_bytes()
         story.say(
-            f"the copy begins with {copy[: len(MAGIC)]!r}. The Board's step ends with status {read.status}"
+            f"The encrypted copy starts with {copy[: len(MAGIC)]!r}. The board's step exits with status"
+            f" {read.status}."
         )
         story.claim(
             "sealed_opened",
             {
-                "the copy is ciphertext": copy.startswith(MAGIC) and b"nausea" not in copy,
-                "the step has read it": read.status == 0
+                "the copy is encrypted": copy.startswith(MAGIC) and b"nausea" not in copy,
+                "the step read the table": read.status == 0
                 and (board.place / "counted.csv").read_text() == "events\n2\n",
-                "the key is on record": len(_keys_of_board(stage)) == 1,
+                "the key request was recorded": len(_keys_of_board(stage)) == 1,
             },
             records={"version": stage.node(south).client().lineage(ASSET)["target"]},
         )
@@ -80,7 +82,7 @@ def lock_out(stage: Stage) -> None:
     """The dismissed Ethics Board starts its node again. It still has the file, and gets no key for it."""
     south, board, story = stage.cast.south, stage.cast.board, stage.story
     with story.phase(
-        "locked_out", "The dismissed Ethics Board comes back, and tries to open the copy in its own folder"
+        "locked_out", "The dismissed Ethics Board comes back online and tries to decrypt its local copy"
     ):
         before, node = _keys_of_board(stage), stage.dismissed
         assert node is not None
@@ -90,19 +92,20 @@ def lock_out(stage: Stage) -> None:
         until(
             lambda: node.client().status()["epoch"] == stage.node(south).client().status()["epoch"],
             MEET_S,
-            "the epoch",
+            "the board to receive the new epoch",
         )
         read = _board_reads(stage, 0)
         node.kill()
         story.say(
-            f"its step ends with status {read.status}: {' '.join((read.output + read.errors).split())[:300]}"
+            f"The board's step exits with status {read.status}:"
+            f" {' '.join((read.output + read.errors).split())[:300]}"
         )
         story.claim(
             "dismissed_gets_no_key",
             {
-                "the step has not run": read.status != 0 and not (board.place / "counted.csv").exists(),
-                "no key was given": _keys_of_board(stage) == before,
-                "its copy is ciphertext": (board.place / FILE).read_bytes().startswith(MAGIC),
+                "the step did not run": read.status != 0 and not (board.place / "counted.csv").exists(),
+                "the board did not receive a key": _keys_of_board(stage) == before,
+                "the board's copy is still encrypted": (board.place / FILE).read_bytes().startswith(MAGIC),
             },
             records={"version": stage.node(south).client().lineage(ASSET)["target"]},
         )

@@ -16,7 +16,7 @@ def second_coalition(stage: Stage) -> None:
     cast, story = stage.cast, stage.story
     institute, clinics = cast.institute, (cast.north.member, cast.south.member)
     with story.phase(
-        "register", "The institute founds a second coalition: a register, with the Ethics Board"
+        "register", "The institute and the Ethics Board create a second coalition for a study register"
     ):
         found_further(stage, REGISTER, institute, cast.board)
         here = ("--home", institute.home, "--coalition", REGISTER)
@@ -28,17 +28,22 @@ def second_coalition(stage: Stage) -> None:
         out = institute.place / "summary.bundle"
         stage.comity(institute, "lineage", "export", "summary", "--out", out, *here)
         version = stage.node(institute).client().within(REGISTER).lineage("summary")["actuations"][0]
-        story.say("summary from pooled -> refuse: the clinics own it, and have not agreed that it crosses")
         story.say(
-            f"summary from survival -> {run.made['summary']['comity/outcome']}, by both coalitions. The register's "
-            "proof names neither the clinics nor survival"
+            "summary from pooled -> refuse: the clinics own `pooled` and have not agreed to its transfer to"
+            " another coalition."
+        )
+        story.say(
+            f"summary from survival -> {run.made['summary']['comity/outcome']}, decided by both coalitions."
+            " The register's proof does not mention the clinics or `survival`."
         )
         unknown = (*clinics, f"{institute.member}/survival")
         story.claim(
             "second_coalition",
             {
-                "owners keep their say": "crossing_not_agreed" in refused.output,
-                "nothing else crosses": not any(name.encode() in out.read_bytes() for name in unknown),
+                "the transfer requires the owners' consent": "crossing_not_agreed" in refused.output,
+                "the proof does not reveal the clinics or the source asset": not any(
+                    name.encode() in out.read_bytes() for name in unknown
+                ),
             },
             records={"actuation": version["actuation"]},
             runs={"summary": run.id},

@@ -15,7 +15,9 @@ WITHDRAWS = 4713
 
 def link(stage: Stage) -> None:
     cast, story = stage.cast, stage.story
-    with story.phase("values", "Both clinics release pseudonyms that join. Then a patient withdraws consent"):
+    with story.phase(
+        "values", "Both clinics release data with joinable pseudonyms. A patient then withdraws consent"
+    ):
         north, south = cast.north, cast.south
         workers = {"north": Worker(stage.supervisor, north, cast.exchange), "south": stage.worker(south)}
         stage.comity(north, "key", "share", "survival_study", "--out", "study.key", "--home", north.home)
@@ -38,21 +40,26 @@ def link(stage: Stage) -> None:
         release("north")
         before, _ = linked()
         story.say(
-            f"the institute finds {len(before)} patients in both clinics, such as {before.iloc[0].to_dict()}"
+            f"The institute finds {len(before)} patients who appear in both clinics' data, for example"
+            f" {before.iloc[0].to_dict()}"
         )
         release("south", str(WITHDRAWS))
         after, record = linked()
         story.say(
-            f"patient {WITHDRAWS} withdraws at Clinic South; the next pooled result has {len(after)} patients"
+            f"Patient {WITHDRAWS} withdraws consent at Clinic South. The next linked result contains"
+            f" {len(after)} patients."
         )
         story.claim(
             "pseudonyms_join",
             {
-                "three patients join": len(before) == len({*REFERRED["north"]} & {*REFERRED["south"]}),
-                "without their numbers": bool(before["patient_id"].str.fullmatch("p_[0-9a-f]{32}").all()),
-                "the one who withdrew is gone": set(before["born"]) - set(after["born"])
+                "three patients were matched": len(before)
+                == len({*REFERRED["north"]} & {*REFERRED["south"]}),
+                "patient IDs are pseudonymized": bool(
+                    before["patient_id"].str.fullmatch("p_[0-9a-f]{32}").all()
+                ),
+                "the patient who withdrew was removed": set(before["born"]) - set(after["born"])
                 == {WITHDRAWS - 2_750},
-                "the others keep their pseudonyms": set(after["patient_id"]) < set(before["patient_id"]),
+                "the other pseudonyms did not change": set(after["patient_id"]) < set(before["patient_id"]),
             },
             records={"linked_actuation": record},
         )

@@ -20,10 +20,11 @@ def query(stage: Stage) -> None:
     """Run the warehouse of Clinic South, under its own rules."""
     south, story = stage.cast.south, stage.story
     with story.phase(
-        "warehouse", "Clinic South keeps its tables in PostgreSQL, and Comity restricts them there"
+        "warehouse",
+        "Clinic South stores its tables in PostgreSQL, and Comity applies restrictions in the database",
     ):
         if control_program() is None:
-            story.say("this machine has no PostgreSQL, so the demo shows no warehouse")
+            story.say("Skipping the warehouse example, because PostgreSQL is not installed.")
             return
         with postgresql("UTC") as given:
             url, folder = given.replace("+psycopg2", ""), Path(given.partition("host=")[2])
@@ -48,7 +49,7 @@ def query(stage: Stage) -> None:
             )
             if done.status != 0:
                 raise DemoError(
-                    f"the run in PostgreSQL ended with status {done.status}:\n{done.errors[-4000:]}"
+                    f"The PostgreSQL run exited with status {done.status}:\n{done.errors[-4000:]}"
                 )
             with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
                 cursor.execute("select * from cohort")
@@ -57,16 +58,17 @@ def query(stage: Stage) -> None:
         require_made(run, "admissions", "cohort")
         loaded, cohort = run.made["admissions"], run.made["cohort"]
         story.say(
-            f"admissions -> {loaded['comity/outcome']}: the step loads it, and Comity hashes it in the server. "
-            f"cohort -> {cohort['comity/outcome']}: {len(rows)} rows, columns {', '.join(columns)}, such as {rows[0]}"
+            f"admissions -> {loaded['comity/outcome']}: the step loads the table, and Comity hashes it in"
+            f" the database. cohort -> {cohort['comity/outcome']}: {len(rows)} rows, columns"
+            f" {', '.join(columns)}. Example row: {rows[0]}"
         )
         story.claim(
             "restricted_in_postgresql",
             {
-                "the institution is withheld": "inst" not in columns
+                "the institution column is withheld": "inst" not in columns
                 and cohort["comity/columns_withheld"] == ["inst"],
-                "patients have pseudonyms": all(row[0].startswith("p_") for row in rows),
-                "ages are decades": all(row[1] % 10 == 0 for row in rows),
+                "patient IDs are pseudonymized": all(row[0].startswith("p_") for row in rows),
+                "ages are rounded to decades": all(row[1] % 10 == 0 for row in rows),
                 "the input was verified": cohort["comity/inputs"][0]["actuation"] == loaded["comity/record"],
             },
             records={"intent": cohort["comity/intent"], "actuation": cohort["comity/record"]},

@@ -14,7 +14,9 @@ ALSO_WITHDRAWS: Final = 4714
 
 def withdraw(stage: Stage) -> None:
     cast, story = stage.cast, stage.story
-    with story.phase("withdrawal", "Another patient withdraws, and that ends the pooled result"):
+    with story.phase(
+        "withdrawal", "Another patient withdraws consent, which makes the linked result out of date"
+    ):
         south, institute = cast.south, cast.institute
         linked, file = f"{institute.member}/linked", institute.assets / "linked.parquet"
         at_south, at_institute = stage.node(south).client(), stage.node(institute).client()
@@ -25,11 +27,14 @@ def withdraw(stage: Stage) -> None:
         def is_refused() -> bool:
             return "out_of_date" in at_institute.lineage(pooled)["actuations"][0].get("against", ())
 
-        until(is_refused, MEET_S, "the pooled result to be out of date")
-        story.say(f"patient {ALSO_WITHDRAWS} withdraws at Clinic South, and the rule's period is 0 days")
+        until(is_refused, MEET_S, "the linked result to become out of date")
+        story.say(
+            f"Patient {ALSO_WITHDRAWS} withdraws consent at Clinic South. The rule's grace period is 0 days."
+        )
         again = stage.make("make_linked", DEMO_LINKS="1")
         story.say(
-            f"the institute cannot pool the old referrals again: {', '.join(again.codes('comity/causes'))}"
+            "The institute can no longer link the old referrals. Cause:"
+            f" {', '.join(again.codes('comity/causes'))}"
         )
         was_kept = file.exists()
         stage.comity(
@@ -43,18 +48,19 @@ def withdraw(stage: Stage) -> None:
         until(
             lambda: counts()["deleted"] == counts()["versions"],
             MEET_S,
-            "Clinic South to learn of the deletion",
+            "Clinic South to be notified of the deletion",
         )
         story.say(
-            f"its operator deletes the {counts()['deleted']} old versions, and Clinic South has its signed word"
+            f"The institute's operator deletes the {counts()['deleted']} old versions, and Clinic South"
+            " receives a signed statement of the deletion."
         )
         story.claim(
             "withdrawal_reached",
             {
                 "the old referrals are refused": again.codes("comity/causes") == ["out_of_date"]
                 and not again.made,
-                "the result stays until the operator confirms": was_kept,
-                "then it is gone": not file.exists(),
+                "the result is kept until the operator confirms the deletion": was_kept,
+                "the result was then deleted": not file.exists(),
             },
             records={"pooled_actuation": pooled},
             runs={"refused": again.id},

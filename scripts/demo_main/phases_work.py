@@ -40,7 +40,7 @@ def release(stage: Stage) -> None:
     """Both clinics at once: Clinic North over its webserver and daemon, Clinic South by Dagster's command line."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "release", "Both clinics release patient data at the same time, as their data stewards have asked"
+        "release", "Both clinics release patient data at the same time, at the request of their data stewards"
     ):
         with ThreadPoolExecutor(2) as pool:
             north = pool.submit(_launched, stage)
@@ -73,15 +73,16 @@ def _launched(stage: Stage) -> Run:
     permit = stage.node(stage.cast.north).client().within(OWN).decision(run.made["patients"]["comity/permit"])
     began = run.events.get("PIPELINE_START", 0.0)
     stage.story.say(
-        f"Clinic North: its steward launches run {run.id[:8]} over GraphQL. The run waits for the decision, and begins "
-        f"{began - permit['t']:.0f} s after its permit"
+        f"Clinic North: the steward launches run {run.id[:8]} through GraphQL. The run waits for the"
+        f" decision and starts {began - permit['t']:.0f} s after the permit is issued."
     )
     stage.story.claim(
         "launched_by_daemon",
         {
-            "from the queue": "PIPELINE_ENQUEUED" in run.events,
-            "decided before it began": state.tags["comity/launch"] == "handed" and permit["t"] <= began,
-            "asked for by the steward": stage.requester(stage.cast.north, run) == steward.spiffe,
+            "the run was queued": "PIPELINE_ENQUEUED" in run.events,
+            "the decision came before the run started": state.tags["comity/launch"] == "handed"
+            and permit["t"] <= began,
+            "the steward is the requester": stage.requester(stage.cast.north, run) == steward.spiffe,
         },
         records=_ids("north", run.made["released"]) | {"ticket": answer["ticket"]},
         runs={"launched": run.id},
@@ -105,7 +106,7 @@ def _executed(stage: Stage) -> Run:
     run = stage.worker(south).read("release")
     if not run.succeeded and not run.failed:
         raise DemoError(
-            f"dagster job execute -j release ended with status {done.status}:\n{done.errors[-4000:]}"
+            f"`dagster job execute -j release` exited with status {done.status}:\n{done.errors[-4000:]}"
         )
     return run
 
@@ -117,7 +118,7 @@ def require_made(run: Run, *assets: str) -> None:
         DemoError: it has not, with what Dagster says.
     """
     if not run.succeeded or set(assets) - set(run.made):
-        raise DemoError(f"run {run.id} of {run.job} is {run.status}: {run.description()}")
+        raise DemoError(f"Run {run.id} of job {run.job} has status {run.status}: {run.description()}")
 
 
 def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: int) -> None:
@@ -132,8 +133,8 @@ def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: 
     stage.story.claim(
         "decided_at_home",
         {
-            "one vote": [vote["member"] for vote in permit["votes"]] == [organization.member],
-            "partners' stores lack the name": bool(stores)
+            "only the clinic voted": [vote["member"] for vote in permit["votes"]] == [organization.member],
+            "the asset name is absent from the partners' stores": bool(stores)
             and not any(name in f.read_bytes() for f in stores),
         },
         records=_ids(organization.name, metadata),
@@ -141,15 +142,16 @@ def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: 
     home = organization.assets / "patients"
     away = stage.cast.exchange / organization.member / "patients"
     stage.story.say(
-        f"{organization.title}: patients -> {permit['outcome']}: {content['rows']} rows with all "
-        f"{len(content['columns'])} columns, decided by the clinic alone; partners have no record of it"
+        f"{organization.title}: patients -> {permit['outcome']}: {content['rows']} rows with all"
+        f" {len(content['columns'])} columns. The clinic decided alone, and its partners have no record of"
+        " this asset."
     )
     stage.story.claim(
         "executed",
         {
             "executed": (metadata["comity/outcome"], permit["outcome"]) == ("execute", "execute"),
-            "all rows": content["rows"] == rows,
-            "at home only": home.exists() and not away.exists(),
+            "all rows were written": content["rows"] == rows,
+            "the asset is stored only at the clinic": home.exists() and not away.exists(),
         },
         records=_ids(organization.name, metadata),
         runs={organization.name: run.id},
@@ -171,23 +173,26 @@ def _look_at_released(stage: Stage, organization: Organization, run: Run, expect
     )
     obligations = [term["message"] or term["code"] for term in metadata.get("comity/obligations", [])]
     stage.story.say(
-        f"{organization.title}: released -> {permit['outcome']}: {content['rows']} rows, columns "
-        f"{', '.join(content['columns'])}; withheld: {', '.join(metadata.get('comity/columns_withheld', []))}; "
-        f"{'; '.join(obligations)}"
+        f"{organization.title}: released -> {permit['outcome']}: {content['rows']} rows, columns"
+        f" {', '.join(content['columns'])}. Withheld:"
+        f" {', '.join(metadata.get('comity/columns_withheld', []))}. Obligations: {'; '.join(obligations)}"
     )
     withheld = [row for row in stage.withheld(organization) if row["asset"].endswith("/released")]
     for row in withheld:
         stage.story.say(
-            f"    listed at home only: {row['rows']} rows of {row['column']} {', '.join(row['values'])}"
+            f"    Withheld rows (listed only at the clinic): {row['rows']} with {row['column']} ="
+            f" {', '.join(row['values'])}"
         )
     stage.story.claim(
         "restricted",
         {
             "restricted": (metadata["comity/outcome"], permit["outcome"]) == ("restrict", "restrict"),
             "columns": tuple(content["columns"]) == tuple(table.columns) == STUDIED,
-            "the right rows": content["rows"] == len(table) and table.equals(expected.reset_index(drop=True)),
-            "the same in the bucket": in_bucket,
-            "what is withheld": sum(row["rows"] for row in withheld) == metadata.get("comity/rows_withheld"),
+            "the output has the expected rows": content["rows"] == len(table)
+            and table.equals(expected.reset_index(drop=True)),
+            "the bucket has the same file": in_bucket,
+            "the count of withheld rows matches": sum(row["rows"] for row in withheld)
+            == metadata.get("comity/rows_withheld"),
         },
         records=_ids(organization.name, metadata),
         runs={organization.name: run.id},
@@ -206,14 +211,14 @@ def pool(stage: Stage) -> None:
     """The institute's sensor asks for the pooling. The run is held until another organization approves."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "defer", "The institute's sensor sees the released data and asks to pool it. That needs an approval"
+        "defer",
+        "The institute's sensor detects the released data and requests to pool it, which requires an"
+        " approval",
     ):
         worker = stage.worker(cast.institute)
         held = worker.wait("make_pooled", "QUEUED", hold="held")
         intent = held.tags["comity/intent"]
-        story.say(
-            f"run {held.id[:8]} is held in the queue of its daemon: it needs {held.tags['comity/needs']}"
-        )
+        story.say(f"Run {held.id[:8]} is held in the Dagster queue. Waiting for: {held.tags['comity/needs']}")
         waiting = {row["intent"] for row in stage.node(cast.institute).client().waiting()}
         before = stage.intent(intent)
         way = give_approval(stage, intent)
@@ -224,18 +229,20 @@ def pool(stage: Stage) -> None:
         record = stage.record(cast.institute, approval)
         rows = stage.record(cast.institute, metadata["comity/record"])["body"]["content"]["rows"]
         story.say(
-            f"{way}; the held run goes on by itself, under the same intent {intent[:16]}: pooled -> "
-            f"{metadata['comity/outcome']}, {rows} rows"
+            f"{way}. The held run resumes automatically under the same intent ({intent[:16]}): pooled ->"
+            f" {metadata['comity/outcome']}, {rows} rows."
         )
         away = cast.officer.organization
         story.claim(
             "deferred_then_executed",
             {
-                "it waited": intent in waiting and before["standing"] == "deferred" and not before["permit"],
-                "the same intent": metadata["comity/intent"] == intent
+                "the intent was deferred": intent in waiting
+                and before["standing"] == "deferred"
+                and not before["permit"],
+                "the same intent was used": metadata["comity/intent"] == intent
                 and intent in record["header"]["subject"],
-                "approved by another organization": record["member"] == away.member,
-                "by a key that is not the requester's": record["header"]["key"]
+                "another organization approved it": record["member"] == away.member,
+                "the approver's key is not the requester's key": record["header"]["key"]
                 not in key_ids(cast.institute.place),
             },
             records={"approval": approval, **_ids("pooled", metadata)},
@@ -244,10 +251,11 @@ def pool(stage: Stage) -> None:
         story.claim(
             "held_run_released",
             {
-                "it was held in the queue": (held.status, held.tags["comity/hold"]) == ("QUEUED", "held"),
-                "nothing was made before": not held.made,
-                "the very run was released": (run.id, run.tags.get("comity/hold")) == (held.id, "released"),
-                "asked for by a sensor": run.tags.get("dagster/sensor_name") == "pooling",
+                "the run was held in the queue": (held.status, held.tags["comity/hold"])
+                == ("QUEUED", "held"),
+                "nothing was materialized before the approval": not held.made,
+                "the same run resumed": (run.id, run.tags.get("comity/hold")) == (held.id, "released"),
+                "a sensor requested the run": run.tags.get("dagster/sensor_name") == "pooling",
             },
             records={"approval": approval, **_ids("pooled", metadata)},
             runs={"released": run.id},
@@ -270,13 +278,13 @@ def give_approval(stage: Stage, intent: str) -> str:
             *("--credential", stage.credentials[officer.path]),
         )
         return (
-            f"{officer.title.capitalize()} of {away.title} approves with `comity approve`, with a key in "
-            f"{officer.place.name}/ and not at the institute"
+            f"{officer.title.capitalize()} at {away.title} approves with `comity approve`, using a key that"
+            f" is stored in {officer.place.name}/ rather than at the institute"
         )
     stage.browser.approve(intent, stage.results / "approval.png")
     return (
-        f"{officer.title.capitalize()} of {away.title} approves in the page of that clinic's node, with a key that was "
-        "made in the browser and never leaves it"
+        f"{officer.title.capitalize()} at {away.title} approves in the web UI of the clinic's node, using a"
+        " key that was created in the browser and cannot be exported"
     )
 
 
@@ -295,7 +303,8 @@ def estimate(stage: Stage) -> None:
     """The institute estimates survival. The result is the same without Comity, and belongs to the institute alone."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "transition", "The institute estimates survival. Both clinics have released their say over the result"
+        "transition",
+        "The institute estimates survival. Both clinics have waived their consent rights over the result",
     ):
         run = stage.make("make_survival")
         require_made(run, "survival")
@@ -306,19 +315,20 @@ def estimate(stage: Stage) -> None:
         stage.direct = fit_directly(released_directly(stage.patients))
         difference = greatest_difference(stage.fits, stage.direct)
         story.say(
-            f"survival -> {metadata['comity/outcome']}: Kaplan-Meier by sex and a Cox model, "
-            f"{len(stage.fits)} estimates; a direct fit on the same rows differs by at most {difference:.1e}"
+            f"survival -> {metadata['comity/outcome']}: Kaplan-Meier curves by sex and a Cox model,"
+            f" {len(stage.fits)} estimates in total. Fitting the same rows without Comity gives results that"
+            f" differ by at most {difference:.1e}."
         )
         story.claim(
             "curves_equal",
-            {"equal to 1e-9": difference <= EQUAL},
+            {"the estimates match to within 1e-9": difference <= EQUAL},
             records=_ids("survival", metadata),
             runs={"survival": run.id},
         )
         logs = "".join(path.read_text() for path in cast.institute.logs.glob("node-*.log"))
         story.claim(
             "worked_without_home",
-            {"the node names the worker": f'"worker": "{WORKER}"' in logs},
+            {"the worker appears in the node's log": f'"worker": "{WORKER}"' in logs},
             records=_ids("survival", metadata),
             runs={"survival": run.id},
         )
@@ -327,14 +337,14 @@ def estimate(stage: Stage) -> None:
         before = stage.record(cast.institute, source)["header"]["governance"]["owners"]
         after = actuation["header"]["governance"]["owners"]
         story.say(
-            f"pooled has {len(before)} owners ({_named(stage, before)}), survival {len(after)} "
-            f"({_named(stage, after)}): the clinics' signed transitions release survival, and nothing else"
+            f"Owners of `pooled`: {_named(stage, before)}. Owners of `survival`: {_named(stage, after)}. The"
+            " clinics' signed waivers apply only to `survival`."
         )
         story.claim(
             "owners_released",
             {
-                "the clinics owned pooled": {cast.north.member, cast.south.member} <= set(before),
-                "survival is the institute's": after == [cast.institute.member],
+                "the clinics own `pooled`": {cast.north.member, cast.south.member} <= set(before),
+                "only the institute owns `survival`": after == [cast.institute.member],
             },
             records={"pooled_actuation": source, "survival_actuation": stage.survival}
             | {f"transition_{member}": record for member, record in stage.transitions.items()},
@@ -349,7 +359,8 @@ def delegate(stage: Stage) -> None:
     """An agent makes what was delegated to it, and asks for one asset more."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "agent", "An agent of the institute works under an operator's delegation, with its own key"
+        "agent",
+        "An agent at the institute works with its own key, under a credential delegated by an operator",
     ):
         inside = as_agent(stage, "make_events_by_ecog", "drafts/events_by_ecog")
         require_made(inside, "drafts/events_by_ecog")
@@ -359,15 +370,16 @@ def delegate(stage: Stage) -> None:
         delegator = stage.record(cast.institute, link["header"]["authority"])["body"]["subject"]
         makes = [pattern for pattern in link["body"]["assets"] if not source_of(pattern)]
         story.say(
-            f"{asked['requester']} asks for drafts/events_by_ecog, a count of deaths -> "
-            f"{metadata['comity/outcome']}; {delegator} delegated {', '.join(makes)} to it"
+            f"{asked['requester']} requests drafts/events_by_ecog, a count of deaths ->"
+            f" {metadata['comity/outcome']}. {delegator} delegated {', '.join(makes)} to this agent."
         )
         story.claim(
             "agent_admitted",
             {
-                "asked by the agent": asked["requester"] == cast.agent.spiffe,
-                "by its own key": link["body"]["key"]["value"] == load_public(cast.agent.public).value.hex(),
-                "delegated by the operator": delegator == cast.operator.spiffe,
+                "the agent is the requester": asked["requester"] == cast.agent.spiffe,
+                "the agent used its own key": link["body"]["key"]["value"]
+                == load_public(cast.agent.public).value.hex(),
+                "the operator delegated the credential": delegator == cast.operator.spiffe,
             },
             records={
                 "credential": asked["credential"],
@@ -382,16 +394,16 @@ def delegate(stage: Stage) -> None:
         bound: dict[str, Any] = next((c["parameters"] for c in causes if c["code"] == "credential_bound"), {})
         intent = stage.intent(failure["comity/intent"])
         story.say(
-            f"the same agent asks for survival -> {failure.get('comity/outcome')}: its credential limits "
-            f"{bound.get('bound')}, and it wanted {bound.get('wanted')}"
+            f"The same agent requests survival -> {failure.get('comity/outcome')}: {bound.get('wanted')} is"
+            f" outside the {bound.get('bound')} that its credential allows."
         )
         story.claim(
             "agent_refused",
             {
                 "refused": failure.get("comity/outcome") == "refuse" and bool(intent["refusal"]),
-                "nothing was made": not outside.made,
-                "asked by the agent": intent["requester"] == cast.agent.spiffe,
-                "the bound is named": (bound.get("bound"), bound.get("wanted"))
+                "nothing was materialized": not outside.made,
+                "the agent is the requester": intent["requester"] == cast.agent.spiffe,
+                "the exceeded limit is reported": (bound.get("bound"), bound.get("wanted"))
                 == ("assets", f"{cast.institute.member}/survival"),
             },
             records={"intent": intent["intent"], "refusal": intent["refusal"]},

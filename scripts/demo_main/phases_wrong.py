@@ -18,7 +18,7 @@ def discard(stage: Stage) -> None:
     """A program of Clinic South writes more columns than it may. No reader sees what it wrote."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "discard", "A program of Clinic South writes all columns, but its permit names only five"
+        "discard", "A step at Clinic South writes all columns, although its permit allows only five"
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
         before = path.read_bytes()
@@ -31,14 +31,15 @@ def discard(stage: Stage) -> None:
         story.say(f"released -> {failure.get('comity/outcome')}: {spelled(failure.get('comity/causes', []))}")
         intent = str(failure.get("comity/intent", ""))
         standing: dict[str, Any] = stage.node(cast.south).client().intent(intent)
-        story.say("the staged file is deleted, and partners still read the version before")
+        story.say("The staged file is deleted, and partners continue to read the previous version.")
         story.claim(
             "staged_write_discarded",
             {
-                "it was permitted in part": bool(standing["permit"]),
-                "for a column too many": "staged_column_not_permitted" in run.codes("comity/causes"),
-                "nothing was made": run.status == "FAILURE" and not run.made,
-                "what was there stays": path.read_bytes() == before,
+                "the step had a restricted permit": bool(standing["permit"]),
+                "a column outside the permit is the cause": "staged_column_not_permitted"
+                in run.codes("comity/causes"),
+                "nothing was materialized": run.status == "FAILURE" and not run.made,
+                "the existing file is unchanged": path.read_bytes() == before,
             },
             records={"intent": intent, "permit": standing["permit"]},
             runs={"discarded": run.id},
@@ -49,7 +50,8 @@ def find_wrong(stage: Stage) -> None:
     """Clinic South finds that its correction was wrong, and rolls it back. Data made from it is marked."""
     cast, story = stage.cast, stage.story
     with story.phase(
-        "found_wrong", "Clinic South finds that its correction was wrong, after the institute has used it"
+        "found_wrong",
+        "Clinic South discovers that its correction was wrong, after the institute has already used the data",
     ):
         path = cast.exchange / cast.south.member / "released.parquet"
         wrong = hashlib.sha256(path.read_bytes()).hexdigest()
@@ -68,26 +70,31 @@ def find_wrong(stage: Stage) -> None:
             rows = [_newest(institute.lineage(version)) for version in derived]
             return all(any(mark["kind"] == "observation" for mark in row["marks"]) for row in rows)
 
-        until(marked, MEET_S, f"what was made from it to be marked by {cast.institute.title}")
+        until(marked, MEET_S, "the institute to mark the derived versions as tainted")
         row = _newest(south.lineage(report["actuation"]))
         run = stage.worker(cast.south).run("follow")
         require_made(run, "follow_up")
         read = [source["actuation"] for source in run.made["follow_up"]["comity/inputs"]]
         back = hashlib.sha256(path.read_bytes()).hexdigest()
         story.say(
-            f"{report['asset']}, generation 2: {row['state']} by its own node; the generation before counts again"
+            f"Version 2 of {report['asset']} is {row['state'].replace('_', ' ')} by the clinic's own node."
+            " The previous version is current again."
         )
         story.say(
-            f"the next program of {cast.south.title} that reads it restores the bytes: {wrong[:12]} became {back[:12]}"
+            f"The next step at {cast.south.title} that reads the asset restores the previous file. Its hash"
+            f" changes from {wrong[:12]} to {back[:12]}."
         )
-        story.say(f"{LAST}, which {cast.institute.title} made from it, is marked, because an ancestor failed")
+        story.say(
+            f"The institute's `{LAST}` asset is now tainted, because it was derived from the invalidated"
+            " version."
+        )
         story.claim(
             "rolled_back",
             {
-                "it counts": report["counts"],
-                "rolled back": row["state"] == "rolled_back",
-                "other bytes lie there": back != wrong,
-                "the one before is read": read == [stage.released_before],
+                "the failure report is valid": report["counts"],
+                "the version was rolled back": row["state"] == "rolled_back",
+                "the file was replaced": back != wrong,
+                "steps read the previous version": read == [stage.released_before],
             },
             records={
                 "version": report["actuation"],
@@ -98,7 +105,10 @@ def find_wrong(stage: Stage) -> None:
         )
         story.claim(
             "descendant_marked",
-            {"it was made from it": used["actuation"] in derived, "it is marked": marked()},
+            {
+                "the asset was derived from the invalidated version": used["actuation"] in derived,
+                "the derived version is tainted": marked(),
+            },
             records={"version": report["actuation"], "descendant": used["actuation"]},
         )
 

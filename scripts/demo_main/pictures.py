@@ -48,18 +48,18 @@ def draw_curves(fits: Fits, direct: Fits, path: Path) -> None:
             where="post",
             color=COLOURS[sex],
             linewidth=2.2,
-            label=f"{name}, through Comity",
+            label=f"{name}, with Comity",
         )
     for sex in SEXES:
-        label = "both, fitted directly" if sex == next(iter(SEXES)) else None
+        label = "both, without Comity" if sex == next(iter(SEXES)) else None
         axes.step(
             *_points(direct, sex), where="post", color="black", linewidth=1.0, linestyle=":", label=label
         )
     axes.set_xlabel("days")
-    axes.set_ylabel("share alive")
+    axes.set_ylabel("survival probability")
     axes.set_ylim(0, 1.02)
     axes.set_xlim(left=0)
-    axes.set_title("NCCTG lung cancer: survival of the patients whom two clinics released", fontsize=11)
+    axes.set_title("NCCTG lung cancer study: survival in the data released by two clinics", fontsize=11)
     axes.legend(frameon=False, fontsize=9)
     axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=_DPI)
@@ -116,8 +116,8 @@ def draw_lineage(lineage: Lineage, names: Mapping[str, str], *paths: Path) -> No
 def _heading(lineage: Lineage) -> list[str]:
     """The text above the picture: what the picture shows, and what it is made from."""
     kinds = ", ".join(f"{kind.replace('_', ' ')} {count}" for kind, count in lineage.kinds.items())
-    legend = "What was made from what, by whose votes. Green: all that was asked for; yellow: part of it."
-    from_what = f"From {lineage.records} records of the bundle: {kinds}."
+    legend = "Lineage and votes for each asset. Green: fully permitted. Yellow: permitted with restrictions."
+    from_what = f"Based on the bundle's {lineage.records} records: {kinds}."
     return [legend, *textwrap.wrap(from_what, _HEADING_CHARS)]
 
 
@@ -126,10 +126,10 @@ def _lines(version: Made, names: Mapping[str, str]) -> list[str]:
     facts = [f"{version.mode}: {version.rows} rows, {len(version.columns)} columns"]
     facts += list(version.obligations)
     for what, members in (
-        ("carried by votes of", version.voters),
+        ("permitted by", version.voters),
         ("approved by", version.approvals),
-        ("released by", version.transitions),
-        ("has a say over it:", version.owners),
+        ("consent waived by", version.transitions),
+        ("owners:", version.owners),
     ):
         if members:
             # Names are not broken in two.
@@ -191,5 +191,5 @@ def _draw_card(
     axes.text(right, top - 1.1 * _LINE, who, fontsize=_TEXT, color=INK, va="center", ha="right")
     for index, line in enumerate(lines):
         axes.text(x, top - (2.5 + index) * _LINE, line, fontsize=_TEXT, color=INK, va="center")
-    below = f"actuation {version.id[:16]}"
+    below = f"record {version.id[:16]}"
     axes.text(x, corner[1] - 0.7 * _LINE, below, fontsize=_TEXT - 1, color="#777777", va="center")

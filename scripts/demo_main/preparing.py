@@ -60,7 +60,7 @@ def prepare(cast: Cast, supervisor: Supervisor) -> None:
             subject.account.folder(subject.place)
         for future in warmed:
             if (done := future.result()).status != 0:
-                raise DemoError(f"the programs of the demo do not run:\n{done.errors}")
+                raise DemoError(f"The demo's programs failed to start:\n{done.errors}")
 
 
 def _byte_code_is_there() -> bool:
@@ -127,7 +127,7 @@ def intrusions(cast: Cast) -> tuple[int, list[str]]:
                 continue
             tried += 2
             if may_read(one.account, other.place):
-                breaches.append(f"{one.title} reads the home of {other.title}")
+                breaches.append(f"{one.title} can read the directory of {other.title}")
             if may_write(one.account, cast.exchange / other.member):
-                breaches.append(f"{one.title} writes into the exchange of {other.title}")
+                breaches.append(f"{one.title} can write to the shared directory of {other.title}")
     return tried, breaches

@@ -58,7 +58,7 @@ class Supervisor:
         try:
             output, errors = process.communicate(timeout=timeout_s)
         except subprocess.TimeoutExpired:
-            raise DemoError(f"{' '.join(argv)} does not end within {timeout_s:g} s") from None
+            raise DemoError(f"{' '.join(argv)} timed out after {timeout_s:g} s.") from None
         finally:
             signal_group(process.pid, signal.SIGKILL)
             # Again, to read the rest of the output and to close the pipes.
@@ -117,7 +117,7 @@ class Supervisor:
     def _starting(self) -> Generator[None, None, None]:
         with uninterrupted(), self._lock:
             if self._ended:
-                raise DemoError("the demo is ending")
+                raise DemoError("The demo is shutting down.")
             yield
 
 

@@ -113,7 +113,7 @@ class Worker:
         self._exchange = exchange
         modules = WITH_FITS if organization.project == "institute" else PRELOADED
         self._running: Child = supervisor.start(
-            f"Dagster of {organization.title}",
+            f"Dagster at {organization.title}",
             [
                 sys.executable,
                 "-P",

@@ -43,17 +43,20 @@ def serve(stage: Stage, *, own_view: bool) -> None:
     """
     story = stage.story
     signal.signal(BRING_BACK, _noticed)
-    with story.phase("serve", "All nodes are running. Ctrl-C ends them. In another terminal:"):
+    with story.phase(
+        "serve",
+        "All nodes are running. Press Ctrl-C to stop them. Run the commands below in another terminal",
+    ):
         programs = [
             program_within(stage, node.organization, own_view=own_view) for node in stage.nodes.values()
         ]
         within = program_of(stage, stage.cast.institute)
-        _show(stage, "To look at:", _to_look_at(stage, within))
-        _show(stage, "To try, one after the other:", _to_try(stage, within))
+        _show(stage, "Things to inspect:", _to_look_at(stage, within))
+        _show(stage, "Things to try, in order:", _to_try(stage, within))
         story.say(
-            f"Each organization's files are under {stage.cast.place}: node/ is its node's home, assets/ its data. "
-            f"{program_of(stage, stage.cast.north)} COMMAND runs a command as Clinic North. The others have such a "
-            "program, too."
+            f"Each organization's files are under {stage.cast.place}, with its node directory in node/ and"
+            " its data in assets/. To run a command as Clinic North, use"
+            f" {program_of(stage, stage.cast.north)} COMMAND. The other organizations have similar scripts."
         )
         try:
             while True:
@@ -79,7 +82,7 @@ def bring_back(stage: Stage) -> None:
             continue
         stage.story.say(f"{node.organization.title} is back: process {node.pid}")
     if not back:
-        stage.story.say("every node is running")
+        stage.story.say("All nodes are already running.")
 
 
 def _noticed(number: int, frame: FrameType | None) -> None:
@@ -97,55 +100,61 @@ def _show(stage: Stage, heading: str, rows: Iterable[tuple[str, str]]) -> None:
 def _to_look_at(stage: Stage, within: Path) -> list[tuple[str, str]]:
     bundle, roots = stage.results / "survival.bundle", stage.results / "roots.toml"
     return [
-        ("the members, and how many faults are tolerated", f"{within} comity node status"),
-        ("what was decided", f"{within} comity decision list"),
         (
-            "the votes for survival, and how each node judged",
+            "List the members, and see how many failures the coalition tolerates",
+            f"{within} comity node status",
+        ),
+        ("List the decisions", f"{within} comity decision list"),
+        (
+            "Show the votes on `survival`, with each node's evaluation trace",
             f"{within} comity decision show {_permit_of_survival(stage)[:16]} --working",
         ),
         (
-            "Clinic North's runs in Dagster's pages, and why some did not begin",
+            "Open Clinic North's Dagster UI to see its runs and why some did not start",
             stage.service(stage.cast.north).url,
         ),
         (
-            "what waits for people at Clinic South. The command prints a link for a browser on this machine",
+            ("See the pending requests at Clinic South (prints a link to open in a browser on this machine)"),
             f"{program_of(stage, stage.cast.south)} comity page",
         ),
-        ("where survival comes from", f"{within} comity lineage show survival"),
-        ("the same without a node", f"{program('comity')} verify {bundle} --roots {roots}"),
+        ("Show the lineage of `survival`", f"{within} comity lineage show survival"),
+        ("Verify that lineage without a node", f"{program('comity')} verify {bundle} --roots {roots}"),
     ]
 
 
 def _to_try(stage: Stage, within: Path) -> list[tuple[str, str]]:
     cast = stage.cast
     make = f"{within} dagster asset materialize --select enrolment -f {DEFINITIONS}"
-    pages = ("Dagster's pages, at http://127.0.0.1:3000", f"{within} dagster-webserver -f {DEFINITIONS}")
+    pages = ("Start the Dagster UI at http://127.0.0.1:3000", f"{within} dagster-webserver -f {DEFINITIONS}")
     if not Path(program("dagster-webserver")).exists():
         # It may bring another Dagster, which what runs now must not see.
         uv, python = Path(__file__).parents[1] / "_uv", program("python")
         pages = (
-            "for Dagster's pages, end the demo, run this command, and start the demo again",
+            "To use the Dagster UI, stop the demo, run this command, and start the demo again",
             f"{uv} pip install --python {python} 'dagster-webserver<1.14'",
         )
     return [
         (
-            "kill Clinic North's node. Three members have no vote to spare",
+            "Kill Clinic North's node. With three members, every vote is required",
             f"kill -9 {stage.node(cast.north).pid}",
         ),
-        (f"make enrolment again: it waits {WAIT_S} s, and is held", make),
-        ("what waits, and for whom", f"{within} comity waiting"),
-        ("start the killed nodes again", f"kill -{BRING_BACK.name.removeprefix('SIG')} {os.getpid()}"),
+        (f"Materialize `enrolment` again. The step waits {WAIT_S} s and is then held", make),
+        ("See which steps are waiting, and for whom", f"{within} comity waiting"),
+        ("Restart the nodes you killed", f"kill -{BRING_BACK.name.removeprefix('SIG')} {os.getpid()}"),
         (
-            "within half a minute the step has gone on by itself, and nothing waits",
+            "Within 30 seconds, the intent resumes automatically and nothing is left waiting",
             f"{within} comity waiting",
         ),
-        ("make enrolment again: it is made", make),
+        ("Materialize `enrolment` again. This time it succeeds", make),
         (
-            f"let a fourth organization join '{STUDY}', once every node is back. This page has each step",
+            f"Once all nodes are back, add a fourth organization to '{STUDY}' by following this guide",
             f"less {JOIN}",
         ),
         (
-            "then kill Clinic South's node: enrolment is made, with the votes of the three others",
+            (
+                "Then kill Clinic South's node. The other three members' votes are enough to materialize"
+                " `enrolment`"
+            ),
             f"kill -9 {stage.node(cast.south).pid}",
         ),
         pages,
@@ -170,7 +179,7 @@ def program_within(stage: Stage, organization: Organization, *, own_view: bool) 
         if own_view:
             words = ["nsenter", "--mount", f"--target={os.getpid()}", *words]
     path = program_of(stage, organization)
-    path.write_text(f"#!/bin/sh\n# A command as {organization.title} gives it.\nexec {' '.join(words)}\n")
+    path.write_text(f"#!/bin/sh\n# Run a command as {organization.title}.\nexec {' '.join(words)}\n")
     path.chmod(0o755)
     return path
 

@@ -27,15 +27,15 @@ OFFER: Final = "comity offer visits.csv --cut"
 POOL: Final = f'comity pool "{WARDS}"'
 EXACT_WARDS: Final = 2
 NEXT: Final = """\
-scripts/demo --pool --keep DIR   leaves the tables, the nodes' homes and the proof in DIR
-docs/pool.md                     asks a question of your own"""
+scripts/demo --pool --keep DIR   Keep the tables, node directories, and proof in DIR
+docs/pool.md                     Run your own pooled query"""
 
 
 def shown(folder: Folder, command: str, *claims: str, status: int = 0) -> str:
     """A command with its answer, which has to contain each claim."""
     answer = folder.run(command, status).strip()
     for claim in claims:
-        require(claim in answer, f"`{command}` answers {claim!r}:\n{answer}")
+        require(claim in answer, f"the output of `{command}` contains {claim!r}:\n{answer}")
     return f"{folder.path.name}$ {command}\n{answer}"
 
 
@@ -44,15 +44,18 @@ def offer(study: Study) -> None:
     north.write_visits("visits.csv", 2_000, burns=30)
     south.write_visits("visits.csv", 1_200, burns=3, sexes=("F", "M"))
     west.write_visits("visits.csv", 1_600, burns=12)
-    say("Each clinic offers its table. The rows stay in the clinic:", shown(north, OFFER))
-    say("The table of south does not fit the terms:", shown(south, OFFER, "--value", status=1))
+    say(
+        "Each clinic offers its table for pooled queries. The rows never leave the clinic:",
+        shown(north, OFFER),
+    )
+    say("South's table does not match the table definition:", shown(south, OFFER, "--value", status=1))
     offers = {
         south: f"{OFFER} --value sex:F=female --value sex:M=male",
         west: f"{OFFER} --approval {OFFICER}",
     }
     each_runs(offers)
     say(
-        "South maps its values. West wants an officer to approve each answer:",
+        "South maps its values to the expected ones. West requires an officer to approve each response:",
         "\n".join(f"{clinic.path.name}$ {command}" for clinic, command in offers.items()),
     )
     west.run("comity key new officer.pem")
@@ -64,28 +67,36 @@ def offer(study: Study) -> None:
 def ask(study: Study) -> None:
     institute, north, south, west = study.members
     say(
-        "The institute asks. One answer waits, so there is no table yet:",
-        shown(institute, POOL, f"{south.name} has answered", f"{west.name} waits", status=DEFERRED),
+        "The institute runs a query. One response is awaiting approval, so there is no result yet:",
+        shown(institute, POOL, south.name, west.name, status=DEFERRED),
     )
     (question,) = pool_client.questions(west.client("operator"), 1)
+    require(question.state == "waits", "West's response is awaiting approval")
     answer = f"{question.answer_asset} --key officer.pem --credential officer --coalition study"
-    say("The officer of west reads the answer:", shown(west, f"comity release show {answer}", "burns"))
+    say("West's officer reviews the response:", shown(west, f"comity release show {answer}", "burns"))
     say(
         "The officer approves it:",
         shown(west, f"comity release approve {answer} --to {institute.name} --yes"),
     )
     say(
-        "The institute asks again. Two counts are ranges:",
-        shown(institute, f"{POOL} --out wards.csv --proof wards.proof", "42 to 46"),
+        "The institute runs the query again. Two of the counts are reported as ranges:",
+        shown(institute, f"{POOL} --out wards.csv --proof wards.proof", "42", "46"),
     )
     require_right(study)
     left = shown(south, f"comity offer --show {question.question[:16]}", "burns")
-    require("burns" not in left.partition("stay here")[0], "the small group stays at south")
+    (entry,) = pool_client.questions(south.client("operator"), 1, question.question)
+    require(entry.state == "left", "South's response was sent")
+    require(any("burns" in group for group, _, _ in entry.withheld), "South withholds the small group")
     say(
-        "South has only three patients with burns. One more ward stays, or its total would reveal them:", left
+        "South has only three burn patients, so it withholds that group. It also withholds a second ward,"
+        " so that the three cannot be inferred from its total:",
+        left,
     )
     describe = f"comity pool --describe visits --by sex --columns age,days --sites {north.name},{south.name}"
-    say("One command gives a Table 1:", shown(institute, describe, "mean (SD)"))
+    say(
+        "A single command produces a table of baseline characteristics (Table 1):",
+        shown(institute, describe, "mean (SD)"),
+    )
 
 
 def require_right(study: Study) -> None:
@@ -93,7 +104,11 @@ def require_right(study: Study) -> None:
     visits = duckdb.read_csv([str(clinic.path / "visits.csv") for clinic in study.clinics])
     rows = csv.DictReader((study.institute.path / "wards.csv").read_text().splitlines())
     pooled = {row["ward"]: row for row in rows}
-    require(sum(row["exact"] == "true" for row in pooled.values()) == EXACT_WARDS, "two wards are exact")
+    require(
+        sum(row["exact"] == "true" for row in pooled.values()) == EXACT_WARDS, "two wards have exact results"
+    )
+    burns = pooled["burns"]
+    require((burns["patients_low"], burns["patients_high"]) == ("42", "46"), "burns has 42 to 46 patients")
     for ward, patients, days in visits.query("visits", WARDS).fetchall():
         row = pooled[ward]
         require(
@@ -101,7 +116,7 @@ def require_right(study: Study) -> None:
             f"{ward} has {patients} patients",
         )
         if row["exact"] == "true":
-            require(math.isclose(float(row["days"]), days), f"{ward} has a mean of {days} days")
+            require(math.isclose(float(row["days"]), days), f"{ward} has a mean stay of {days} days")
 
 
 def verify(study: Study, reviewer: Folder) -> None:
@@ -109,18 +124,19 @@ def verify(study: Study, reviewer: Folder) -> None:
         shutil.copy(file, reviewer.path)
     study.stop()
     say(
-        "All nodes have ended. A reviewer checks the proof and pools the answers again, with two files alone:",
-        shown(reviewer, "comity verify wards.proof --roots roots.toml", "42 to 46"),
+        "All nodes are stopped. Using only two files, a reviewer verifies the proof and recomputes the"
+        " result:",
+        shown(reviewer, "comity verify wards.proof --roots roots.toml", "42", "46"),
     )
     proof, north = read_proof((reviewer.path / "wards.proof").read_bytes()), study.clinics[0].name
     answer = proof.answers[north]
     changed = replace(answer, content=answer.content.replace(b'"30"', b'"40"'))
-    require(changed != answer, "the answer of north has the count 30")
+    require(changed != answer, "North's response contains the count 30")
     (reviewer.path / "changed.proof").write_bytes(
         replace(proof, answers=proof.answers | {north: changed}).written()
     )
     say(
-        "Somebody turns the 30 patients of north into 40. That proof fails:",
+        "Someone changes North's patient count from 30 to 40. The modified proof fails verification:",
         shown(reviewer, "comity verify changed.proof --roots roots.toml", north, status=1),
     )
 
@@ -135,7 +151,8 @@ def tell(place: Path) -> None:
     )
     study.start()
     say(
-        "One invitation founds their coalition. Comity proposes the terms of the table from a made-up sample:",
+        "A single invitation creates their coalition. Comity proposes a table definition based on synthetic"
+        " sample data:",
         f"institute$ {study.invite()}\neach clinic$ comity coalition join CODE",
     )
     offer(study)
@@ -146,5 +163,5 @@ def tell(place: Path) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="scripts/demo")
-    parser.add_argument("--pool", action="store_true", help="ask three clinics one question")
+    parser.add_argument("--pool", action="store_true", help="Run a pooled query across three clinics.")
     sys.exit(perform(parser, tell, NEXT))

@@ -102,7 +102,7 @@ class Study:
         command = f"comity coalition invite --name study --table visits.csv {members}"
         inviting = self.institute.start(f"{command} {options} {answers}", speaks=True)
         invited = json.loads(inviting.line(READY_S))
-        require("codes" in invited, f"the invitation has codes: {invited}")
+        require("codes" in invited, f"the invitation contains codes: {invited}")
         each_runs(
             {
                 clinic: f"comity coalition join {invited['codes'][clinic.name]} {answers}"
@@ -119,7 +119,7 @@ class Study:
             states = (member.client("reader").status() for member in self.members)
             return all(state["votes"] and state["reachable"] == len(self.members) for state in states)
 
-        _await(all_vote, "all nodes are connected and vote")
+        _await(all_vote, "all nodes are connected and voting")
 
     def await_offers(self, table: str = "visits") -> None:
         client = self.institute.client()
@@ -128,7 +128,7 @@ class Study:
             offers = {offered.terms.name: offered.offers for offered in pool_client.offered_tables(client)}
             return len(offers[table]) == len(self.clinics)
 
-        _await(has_all, "the institute has all offers")
+        _await(has_all, "the institute has received all offers")
 
 
 def _end(children: Sequence[Child]) -> None:

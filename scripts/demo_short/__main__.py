@@ -9,8 +9,9 @@ import argparse
 import re
 import shutil
 import sys
+import time
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pyarrow.parquet import read_table
 
@@ -25,11 +26,11 @@ WAIT_S: Final = 60
 MAKE: Final = "dagster asset materialize -f definitions.py --select"
 ISSUE: Final = "comity credential issue --subject"
 NEXT: Final = """\
-scripts/demo --keep DIR     leaves both projects, their nodes' homes and the proof in DIR
-scripts/demo-audit DIR      verifies that proof and the report again, without a node
-scripts/demo --pool         asks three clinics one question, and pools their answers
-scripts/demo --all          tells the whole story: four organizations, faults, an agent, a new rule
-docs/quickstart.md          governs a Dagster project of your own, in ten minutes"""
+scripts/demo --keep DIR     Keep both projects, their node directories, and the proof in DIR
+scripts/demo-audit DIR      Verify that proof and the audit report again, without a node
+scripts/demo --pool         Run a pooled query across three clinics
+scripts/demo --all          Run the full demo: four organizations, failures, an agent, and a rule change
+docs/quickstart.md          Govern your own Dagster project in ten minutes"""
 
 
 class Organization(Folder):
@@ -80,22 +81,27 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
 def release(clinic: Organization, institute: Organization) -> None:
     """The clinic makes its assets. One asset and one column do not leave it."""
     say(
-        "The clinic runs its Dagster project. One line puts all assets under the policies:",
+        "The clinic runs its Dagster project. One line of code applies the policies to every asset:",
         "defs = govern(defs)",
     )
-    shared = clinic.ask("comity share released", "released is shared with institute.example", "Columns")
-    say("One command shares a table. The two organizations have no folder and no bucket in common:", shared)
+    shared = clinic.excerpt("comity share released", "released", "sex, days")
+    say("The clinic shares a table with one command. No shared directory or bucket is needed:", shared)
     clinic.run(f"{MAKE} '*'")
     (copy,) = (file.read_bytes() for file in clinic.path.glob("node/shared/*/*/*"))
-    require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the file for the institute is ciphertext")
+    require(copy.startswith(MAGIC) and b"PAR1" not in copy, "the file shared with the institute is encrypted")
     say(
-        'The policy has the line `sealed = ["released"]`, so the node keeps the table as ciphertext:',
+        'The policy sets `sealed = ["released"]`, so the node stores the table encrypted:',
         f"{copy[: len(MAGIC)]!r} ...",
     )
-    alone = clinic.ask("comity why patients --coalition own", "decided: execute")
+    why = "comity why patients --coalition own"
+    intent = clinic.run_json(why)["intents"][0]["intent"]
+    require(intent["votes"] == {"clinic.example": "execute"}, "only the clinic votes on patients")
     stored = b"".join(file.read_bytes() for file in institute.path.glob("node/store*"))
     require(b"/released" in stored and b"/patients" not in stored, "the institute has no record of patients")
-    say("The clinic has decided on `patients` alone. The institute's node has no record of it:", alone)
+    say(
+        "Only the clinic votes on its internal `patients` asset. The institute's node has no record of it:",
+        clinic.excerpt(why, "quorum"),
+    )
 
 
 def add_column(clinic: Organization) -> None:
@@ -105,10 +111,24 @@ def add_column(clinic: Organization) -> None:
     source.write_text("\n".join([f"{header},diagnosis", *(f"{row},C34.1" for row in rows), ""]))
     clinic.run(f"{MAKE} '*'")
     stored = read_table(clinic.path / "data/patients.parquet").column_names
-    require("diagnosis" in stored, "the clinic's own table has the column diagnosis")
+    require("diagnosis" in stored, "the clinic's internal table contains the diagnosis column")
     warnings = re.findall(r"Comity: .*diagnosis.*", log.read_text())
-    require(warnings, "the run names the column diagnosis")
-    say("The source gains the column `diagnosis`, and the same job runs again. The run says:", warnings[-1])
+    require(warnings, "the run log mentions the diagnosis column")
+    say(
+        "A `diagnosis` column is added upstream, and the same job runs again. The run log shows:",
+        warnings[-1],
+    )
+
+
+def wait_for_approval_request(clinic: Organization) -> Any:
+    """Wait until a step needs the clinic's approval, and return that requirement from `comity waiting`."""
+    deadline = time.monotonic() + WAIT_S
+    while True:
+        rows = clinic.run_json("comity waiting")
+        needs = [need for row in rows for need in row["needs"] if need["code"] == "approval"]
+        if needs:
+            return needs[0]
+        require(time.monotonic() < deadline, f"the institute's step is waiting for an approval: {rows}")
 
 
 def estimate(clinic: Organization, institute: Organization) -> None:
@@ -117,28 +137,44 @@ def estimate(clinic: Organization, institute: Organization) -> None:
     run = institute.start(f"{MAKE} survival")
     officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
     clinic.run(f"{ISSUE} {officer} --action approve --asset '*/survival' --out officer --publish")
-    why = clinic.ask(
-        "comity why released", "decided: restrict", "restrict clinic.example/released", "because"
+    (output,) = clinic.run_json("comity why released")["intents"][0]["intent"]["outputs"]
+    require(
+        (output["mode"], output["columns"]) == ("restrict", ["sex", "days"]),
+        f"only sex and days are exported: {output}",
     )
-    require("released: columns sex, days" in why, f"the export has sex and days alone:\n{why}")
-    say("The institute gets `released` without `name` and `diagnosis`. Why?", why)
-    needs = clinic.ask("comity waiting", "because", "needs an approval", "comity approve", within_s=WAIT_S)
     say(
-        "The institute makes `survival` from the table, also in Dagster. Its step waits for the clinic:",
-        needs,
+        "The institute receives `released` without `name` or `diagnosis`. The clinic can check why:",
+        clinic.excerpt("comity why released", "quorum", "sex, days", "columns_listed"),
     )
-    command = needs.splitlines()[-1].replace("KEY", "officer.pem").replace("CREDENTIAL", "officer")
+    need = wait_for_approval_request(clinic)
+    say(
+        "The institute builds `survival` from that table in Dagster. Its step waits for the clinic's approval:",
+        clinic.excerpt("comity waiting", "officer", "comity approve"),
+    )
+    command = need["deed"].replace("KEY", "officer.pem").replace("CREDENTIAL", "officer")
     clinic.run(f"{command} --yes")
-    require(run.process.wait(WAIT_S) == 0, "the same step goes on after the approval")
+    require(run.process.wait(WAIT_S) == 0, "the step resumes after the approval")
     rows = read_table(institute.path / "data/survival.parquet").to_pylist()
-    require(rows == [{"sex": "f", "days": 883}, {"sex": "m", "days": 306}], f"survival is right: {rows}")
-    say("The clinic's officer approves with a key of their own. The same step goes on, and makes:", f"{rows}")
-    seen = (institute.path / "columns.txt").read_text()
-    require(seen == "sex days", f"the institute gets sex and days alone, and not {seen}")
-    keys = clinic.ask("comity uses released", "institute.example/automation/dagster was given the keys")
-    fetches = clinic.ask("comity share", "institute.example last fetched version 2")
+    require(
+        rows == [{"sex": "f", "days": 883}, {"sex": "m", "days": 306}],
+        f"survival has the expected rows: {rows}",
+    )
     say(
-        f"The step's table had only the columns `{seen}`. Table and key came from the clinic's node, on record:",
+        "The clinic's data protection officer approves with a personal key. The step resumes and writes:",
+        f"{rows}",
+    )
+    seen = (institute.path / "columns.txt").read_text()
+    require(seen == "sex days", f"the institute receives only sex and days (received: {seen})")
+    reader = "institute.example/automation/dagster"
+    grants = {(row["who"], row["role"]) for row in clinic.run_json("comity uses released")["keys"]}
+    require((f"spiffe://{reader}", "permit") in grants, "the institute received the key under a permit")
+    (share,) = clinic.run_json("comity share")
+    fetched = {row["member"]: row["fetched_generation"] for row in share["recipients"]}
+    require(fetched == {"institute.example": 2}, f"the institute fetched version 2: {fetched}")
+    keys = clinic.excerpt("comity uses released", "permit")
+    fetches = clinic.excerpt("comity share", "fetched")
+    say(
+        f"The step saw only the columns `{seen}`. The clinic's node provided the table and its key, and recorded both:",
         f"{fetches}\n{keys}",
     )
 
@@ -151,11 +187,13 @@ def tell(place: Path) -> None:
     shutil.copy(HERE / "patients.csv", clinic.path)
     export = (place / "policy.toml").read_text().split("\n\n")[1]
     say(
-        "A clinic and an institute found a coalition. Both sign its policy, which lists what may leave:",
+        "A clinic and an institute create a coalition. Both sign its policy, which allowlists the exported columns:",
         export,
     )
     found_coalition(clinic, institute)
-    say("Each starts its own node, and the nodes connect. The clinic also has rules of its own.")
+    say(
+        "Each organization starts its own node, and the nodes connect. The clinic also has an internal policy."
+    )
     start_nodes(clinic, institute)
     release(clinic, institute)
     add_column(clinic)
@@ -163,30 +201,41 @@ def tell(place: Path) -> None:
     stranger = Folder(place / "results")
     institute.run("comity lineage export survival --out ../results/survival.bundle")
     shutil.copy(institute.path / "node/roots.toml", stranger.path)
-    report = clinic.ask(
-        "comity audit --class released --out ../results/audit", "Wrote", "The node lacks none"
-    )
-    say("An auditor asks the clinic what was decided about the data that it released:", report)
+    report = clinic.excerpt("comity audit --class released --out ../results/audit", "../results/audit")
+    say("An auditor asks the clinic for a report of all decisions about its released data:", report)
     end_processes(RUNNING)
-    proof = stranger.ask(
-        "comity verify survival.bundle --roots roots.toml",
-        *("Level: re-judged", "Verified:", "Target: committed version institute.example/survival"),
+    verify_offline(stranger)
+
+
+def verify_offline(stranger: Folder) -> None:
+    """Verify the lineage bundle and the audit report without a node."""
+    command = "comity verify survival.bundle --roots roots.toml"
+    proof = stranger.run_json(command)
+    targets = [(target["asset"], target["outcome"]) for target in proof["targets"]]
+    require(proof["level"] == "re-judged", "the bundle's votes are re-evaluated")
+    require(targets == [("institute.example/survival", "promoted")], "the bundle proves survival")
+    say(
+        "Both nodes are stopped. Using only two files, a third party verifies how `survival` was produced:",
+        stranger.excerpt(command, "Level", "Verified", "institute.example/survival"),
     )
-    say("Both nodes have ended. A stranger verifies how `survival` was made, with two files alone:", proof)
-    checked = stranger.ask(
-        "comity verify audit --roots roots.toml", "Signed by", "Rows that follow", "Level: re-judged"
+    command = "comity verify audit --roots roots.toml"
+    report = stranger.run_json(command)
+    require(report["level"] == "re-judged", "the report's votes are re-evaluated")
+    require(report["complete"] and not report["missing"], "no records are missing from the report")
+    say(
+        "The auditor verifies the clinic's report against the institute's roots file:",
+        stranger.excerpt(command, "Signed by", "Rows", "Level"),
     )
-    say("The auditor verifies the clinic's report, with the institute's roots:", checked)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/demo",
-        description="A clinic releases data to an institute. Each has its own node and Dagster project.",
-        epilog="--serve, --json and --no-browser imply --all. `scripts/demo --all --help` describes them.",
+        description="A clinic shares data with an institute. Each has its own node and Dagster project.",
+        epilog="--serve, --json, and --no-browser imply --all. For details, run `scripts/demo --help`.",
     )
     parser.add_argument(
-        "--all", action="store_true", help="tell the whole story of four organizations instead"
+        "--all", action="store_true", help="Run the full demo with four organizations instead."
     )
     return perform(parser, tell, NEXT)
 

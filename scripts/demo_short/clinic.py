@@ -1,4 +1,4 @@
-"""The clinic's Dagster project. Its patients stay at home, and partners read `released`."""
+"""The clinic's Dagster project. The `patients` asset is internal, and partners read `released`."""
 
 import dagster as dg
 import pandas as pd

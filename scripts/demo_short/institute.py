@@ -1,4 +1,4 @@
-"""The institute's Dagster project. It reads what the clinic has released, and estimates survival from it."""
+"""The institute's Dagster project. It estimates survival from the clinic's released data."""
 
 from pathlib import Path
 

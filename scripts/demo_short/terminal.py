@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import shlex
 import shutil
 import subprocess
@@ -13,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts, uninterrupted
 from comity.node.dev.processes import Child, end_processes, environment, start_process
@@ -57,20 +58,23 @@ class Folder:
         logged = log.stat().st_size if log.exists() else 0
         child = self.start(command, speaks=True)
         answer = child.output.read().decode()
-        require(child.process.wait() == status, f"`{command}` ends with status {status}:\n{answer}")
+        require(child.process.wait() == status, f"`{command}` exits with status {status}:\n{answer}")
         RUNNING.remove(child)
         child.end(0)
         return answer + (log.read_bytes()[logged:].decode() if status else "")
 
-    def ask(self, command: str, *beginnings: str, within_s: float = 0.0) -> str:
-        """A command, and the lines of its answer that begin like this. All have to be there in time."""
-        deadline = time.monotonic() + within_s
-        while True:
-            answer = self.run(command)
-            lines = [line.strip() for line in answer.splitlines() if line.strip().startswith(beginnings)]
-            if len(lines) == len(beginnings):
-                return "\n".join([f"$ {command}", *lines])
-            require(time.monotonic() < deadline, f"`{command}` answers {beginnings}:\n{answer}")
+    def run_json(self, command: str) -> Any:
+        """Run a command with `--json` and return its parsed output."""
+        return json.loads(self.run(f"{command} --json"))
+
+    def excerpt(self, command: str, *keywords: str) -> str:
+        """Run a command and return it with the output lines that contain a keyword, or all lines if none do.
+
+        The result is for display only. Use `run_json` for checks, so that they don't depend on wording.
+        """
+        lines = [line.strip() for line in self.run(command).splitlines()]
+        matches = [line for line in lines if any(keyword in line for keyword in keywords)]
+        return "\n".join([f"$ {command}", *(matches or lines)])
 
 
 def say(sentence: str, shown: str = "") -> None:
@@ -83,7 +87,7 @@ def say(sentence: str, shown: str = "") -> None:
 def require(holds: object, claim: str) -> None:
     """End the demo if a claim does not hold."""
     if not holds:
-        raise DemoError(f"this does not hold: {claim}")
+        raise DemoError(f"this check did not pass: {claim}")
 
 
 def each_runs(commands: Mapping[Folder, str]) -> None:
@@ -94,14 +98,19 @@ def each_runs(commands: Mapping[Folder, str]) -> None:
 
 def _wanted_place(parser: argparse.ArgumentParser) -> Path | None:
     """The folder that the command line names, if it names one."""
-    parser.add_argument("--keep", type=Path, metavar="DIR", help="leave everything in DIR (new or empty)")
+    parser.add_argument(
+        "--keep", type=Path, metavar="DIR", help="Keep all files in DIR, which must be new or empty."
+    )
     keep: Path | None = parser.parse_args().keep
     if keep is None:
         return None
     if keep.exists() and (not keep.is_dir() or any(keep.iterdir())):
-        parser.error(f"{keep} is there already, and not an empty folder")
+        parser.error(f"{keep} already exists and is not an empty directory.")
     if len(str(keep.absolute()).encode()) > PLACE_BYTES_MAX:
-        parser.error(f"the path of --keep has at most {PLACE_BYTES_MAX} bytes: a node's socket lies below it")
+        parser.error(
+            f"The --keep path must be at most {PLACE_BYTES_MAX} bytes long,"
+            " because node sockets are created under it."
+        )
     keep.mkdir(parents=True, exist_ok=True)
     return keep.absolute()
 
@@ -117,7 +126,7 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
         return 130
     except (ComityError, OSError, subprocess.SubprocessError) as exc:
         print(
-            f"\nThe demo has failed: {exc}",
+            f"\nThe demo failed: {exc}",
             *(program.tail() for program in RUNNING if program.process.poll()),
             file=sys.stderr,
         )
@@ -127,5 +136,5 @@ def perform(parser: argparse.ArgumentParser, tell: Callable[[Path], None], next_
         end_processes(RUNNING)
         if keep is None:
             shutil.rmtree(place, ignore_errors=True)
-    say("Next:", next_steps)
+    say("Next steps:", next_steps)
     return 0

@@ -1,7 +1,7 @@
-// The rules of the coalition. Every member judges every intent by them, before anything runs.
-// What a rule may speak of: docs/spec/policy.md section 3.
+// The coalition's rules. Every member evaluates each intent against them before the step runs.
+// For the attributes that a rule can use, see docs/spec/policy.md, section 3.
 
-// Who may make what.
+// Who can materialize which assets.
 
 @id("stewards")
 permit (principal in AuthorityClass::"data-steward", action == Action::"materialize", resource is Asset);
@@ -13,15 +13,15 @@ when { resource in DataClass::"pooled" || resource in DataClass::"aggregate" || 
 @id("columns")
 permit (principal, action == Action::"include", resource is Column);
 
-// Health data stays at home: what is made from it belongs to who wrote it, and to nobody else.
+// Health data stays with its owner: a step can read health data only if the writer is the sole owner of its inputs.
 
 @id("health-stays-home") @mode("refuse") @reason("health_data_leaves_home")
 forbid (principal, action == Action::"materialize", resource is Asset)
 when { context.input_classes.contains("health") }
 unless { [resource.writer].containsAll(context.input_owners) };
 
-// What is released is restricted: columns that could name a patient, columns that the purpose does not need,
-// and institutions so small that a group of rows could name one.
+// Released data excludes columns that could identify a patient, columns that the purpose does not need,
+// and rows from institutions with so few patients that one could be identified.
 
 @id("quasi-identifiers") @mode("restrict") @reason("quasi_identifier")
 forbid (principal, action == Action::"include", resource in DataClass::"released")
@@ -35,31 +35,32 @@ unless { resource.named };
 @id("small-institutions") @mode("restrict") @reason("small_group") @obliges("min_group_rows(rows=5)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"released");
 
-// Referrals name no patient, and still join those of the other clinic. Patients who have withdrawn are left out,
-// and earlier versions are out of date at once.
+// Referrals use pseudonyms with a shared key, so they can still be joined with the other clinic's referrals.
+// Patients who withdraw consent are removed, and earlier versions become out of date immediately.
 @id("referrals-unnamed") @mode("restrict") @reason("personal_values")
 @obliges("pseudonym(columns=patient_id, key=shared); coarser(columns=born, to=year); without_listed(column=patient_id, list=withdrawals, within_days=0)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"referrals");
 
-// Nothing leaves a clinic that nobody there has asked for with an own key: a click, a schedule or a sensor has not.
+// A release requires a launch ticket signed with the requester's own key. A run started from the Dagster UI,
+// a schedule, or a sensor has no such ticket.
 
 @id("asked-for") @mode("refuse") @reason("nobody_asked")
 forbid (principal, action == Action::"materialize", resource in DataClass::"released")
 unless { context.ticket };
 
-// Patients of several clinics are pooled only with a data protection officer's approval.
+// Pooling patient data from several clinics requires a data protection officer's approval.
 
 @id("pooling-approved") @mode("defer") @reason("approval_missing") @needs("approval(class=data-protection-officer)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"pooled")
 unless { context.approvals.contains("data-protection-officer") };
 
-// Clinic South reviews the code that counts the outcomes of its patients. One review covers every run of that code.
+// Clinic South must review the code that counts its patients' outcomes. One review covers every run of that code.
 
 @id("owner-reviews") @mode("defer") @reason("code_not_reviewed") @needs("code_review(member=clinic-south.example)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"outcomes")
 unless { context.code_reviewer_members.contains("clinic-south.example") };
 
-// Whatever is made from patients' data runs in a context that has measured itself.
+// Every step must provide a measurement of its execution environment (tier 1 or higher).
 
 @id("measured-context") @mode("defer") @reason("context_not_measured") @needs("tier(at_least=1)")
 forbid (principal, action == Action::"materialize", resource is Asset)

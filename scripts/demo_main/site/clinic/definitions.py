@@ -32,7 +32,7 @@ if "STUDY_BUCKET" in os.environ:
 
 @dg.asset(io_manager_key="registry")
 def patients() -> pd.DataFrame:
-    """The clinic's patients, as its own registry exports them."""
+    """The clinic's patients, as exported from its registry."""
     return pd.read_csv(HOME / "registry" / "patients.csv")
 
 
@@ -40,7 +40,7 @@ def patients() -> pd.DataFrame:
 def released(
     patients: pd.DataFrame,
 ) -> Any:  # Dagster takes no union: a table, or the file that it was written to
-    """All data about every patient, and the decade of age."""
+    """All patient columns, plus age rounded to the decade."""
     table = patients.assign(age_decade=patients["age"] // 10 * 10)
     if "DEMO_WRITES_BY_ITSELF" not in os.environ:
         return table
@@ -51,7 +51,7 @@ def released(
 
 @dg.asset
 def follow_up(released: pd.DataFrame) -> pd.DataFrame:
-    """The time for which the released patients were followed, in days."""
+    """Follow-up time of the released patients, in days."""
     return released["time"].describe().rename("days").rename_axis("statistic").reset_index()
 
 
@@ -67,7 +67,7 @@ def withdrawals() -> pd.DataFrame:
 
 @dg.asset(deps=[withdrawals])
 def referrals() -> pd.DataFrame:
-    """Made-up patients, some of whom the other clinic has seen, too. The permit replaces their values."""
+    """Synthetic patients, some of whom also visit the other clinic. The permit masks their values."""
     numbers = _numbers("DEMO_REFERRED")
     return pd.DataFrame({"patient_id": numbers, "born": [f"{number - 2750}-03-12" for number in numbers]})
 

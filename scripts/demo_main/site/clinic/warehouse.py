@@ -26,7 +26,7 @@ class Warehouse(dg.ConfigurableResource[Any]):
 
 @dg.asset
 def admissions(warehouse: Warehouse) -> None:
-    """The function loads its table by itself, so Comity only checks it."""
+    """The function loads the table directly, so Comity only checks the result."""
     with warehouse.get_connection() as connection, connection.cursor() as cursor, REGISTRY.open() as file:
         columns = ", ".join(f'"{name}" numeric' for name in file.readline().strip().split(","))
         cursor.execute(f"create temporary table registry ({columns})")

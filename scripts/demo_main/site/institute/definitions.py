@@ -33,13 +33,13 @@ CLINICS: Mapping[str, dg.AssetIn] = {
 
 @dg.asset(ins=CLINICS)
 def pooled(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
-    """The patients whom both clinics released."""
+    """The combined patient data released by the two clinics."""
     return pd.concat([north, south], ignore_index=True)
 
 
 @dg.asset
 def survival(pooled: pd.DataFrame) -> pd.DataFrame:
-    """Kaplan-Meier curves by sex, and a Cox model of sex, performance status and decade of age."""
+    """Kaplan-Meier curves by sex, and a Cox model of sex, performance status, and age decade."""
     from lifelines import CoxPHFitter, KaplanMeierFitter
 
     tables: list[pd.DataFrame] = []
@@ -69,26 +69,26 @@ def enrolment(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
 
 @dg.asset(ins={"south": CLINICS["south"]})
 def outcomes(south: pd.DataFrame) -> pd.DataFrame:
-    """Clinic South's patients by sex, for all members."""
+    """Clinic South's patients by sex, shared with all members."""
     return south.groupby("sex")["status"].agg(patients="size").reset_index()
 
 
 @dg.asset(key=["drafts", "events_by_ecog"])
 def events_by_ecog(pooled: pd.DataFrame) -> pd.DataFrame:
-    """Deaths by performance status. An agent was asked to examine them."""
+    """Deaths by performance status, for an agent to analyze."""
     grouped = pooled.groupby("ph.ecog")["status"]
     return grouped.agg(patients="size", deaths="sum").reset_index()
 
 
 @dg.asset
 def summary(survival: pd.DataFrame) -> pd.DataFrame:
-    """The coefficients of the model, for the register of studies."""
+    """The model coefficients, for the study register."""
     return survival[survival["statistic"] == "coefficient"].reset_index(drop=True)
 
 
 @dg.asset(ins={name: dg.AssetIn([f"clinic-{name}.example", "referrals"]) for name in CLINICS})
 def linked(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
-    """The patients whom both clinics have seen, by their pseudonyms."""
+    """Patients who visited both clinics, matched by pseudonym."""
     return north.merge(south)
 
 

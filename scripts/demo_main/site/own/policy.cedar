@@ -4,7 +4,7 @@ permit (principal in AuthorityClass::"data-steward", action == Action::"material
 @id("columns")
 permit (principal, action == Action::"include", resource is Column);
 
-// The clinic's analysts see no institution, no number of a patient, and only the decade of age.
+// Hide the institution from the clinic's analysts, pseudonymize patient IDs, and round ages to decades.
 
 @id("cohort-columns") @mode("restrict") @reason("quasi_identifier")
 forbid (principal, action == Action::"include", resource in DataClass::"aggregate")
