@@ -62,7 +62,7 @@ class StoreError(ComityError):
 
 
 class ConfigError(ComityError):
-    """The operator's input is wrong. The message names the file, the key and what is allowed.
+    """The configuration or input is invalid. The message identifies the file, the key, and the allowed values.
 
     Attributes:
         command: a command that fixes the problem. It ends the message, and the CLI prints it on its own line.

@@ -31,13 +31,13 @@ reader_routes = routes_for("reader")
 
 @routes.get("/agent-credentials/{key}", list[AgentCredential])
 async def credentials(at: At, key: RecordId) -> Response:
-    """The credentials of an agent of this organization, by its public key."""
+    """List the credentials of one of your organization's agents, by public key."""
     return await at.answer(agent_views.credentials, at.core, id_of(key).hex())
 
 
 @routes.post("/agent-calls", ResultAnswer | AssetsAnswer | WhyAnswer | LineageAnswer)
 async def call(at: At, form: AgentForm, request: Request) -> Response:
-    """Call a tool of an agent."""
+    """Call a tool on behalf of an agent."""
     answer: object = Refused("cancelled", "The caller closed the connection.")
 
     async def until_gone() -> None:
@@ -59,7 +59,7 @@ async def call(at: At, form: AgentForm, request: Request) -> Response:
 
 @reader_routes.get("/agents", list[AgentSummary])
 async def agents(at: At) -> Response:
-    """The agents and their delegations."""
+    """List agents and their delegations."""
     return await at.answer(agent_views.agents, at.core)
 
 
@@ -71,5 +71,5 @@ async def agent(
     since: Unsigned = 0,
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
 ) -> Response:
-    """An agent, and what it has asked for."""
+    """Get an agent and its requests."""
     return await at.answer(agent_views.details, at.core, name, before, since, limit)

@@ -56,7 +56,7 @@ ASSETS_NAMED: Final = 5
 async def votes(
     at: In, member: str, since: Unsigned = 0, before: Unsigned = INT_MAX, place: Place = ""
 ) -> Response:
-    """The intents on which another member has voted, and that this node lacks."""
+    """List the intents that another member voted on but that are missing from this node."""
     until, _, last = place.partition("-")
     wanted = Lost(int(until) if until else before, since, bytes.fromhex(last) or None)
     return json_answer(await _check_votes(at.service, member, wanted))
@@ -64,7 +64,7 @@ async def votes(
 
 @routes.post("/fetches", Fetched)
 async def fetch(at: In, form: FetchForm) -> Response:
-    """Fetch records from other members, with all that they depend on."""
+    """Fetch records and their dependencies from other members."""
     ids, missing = [id_of(text) for text in form.ids], 0
     end = trio.current_time() + FETCH_S
     for first in range(0, len(ids), TOGETHER):
@@ -75,7 +75,7 @@ async def fetch(at: In, form: FetchForm) -> Response:
 
 @routes.post("/checkpoints", Checkpointed)
 async def checkpoint(at: In) -> Response:
-    """Sign a checkpoint of the node's log if it has grown, and have all witnesses cosign the newest one now."""
+    """Sign a checkpoint if the node's log has grown, and ask all witnesses to cosign the latest one."""
     asked = await at.surroundings.witnessing.refresh()
     problems = {name: problem for name, problem in asked.items() if problem}
     return json_answer({"cosigned": sorted(asked.keys() - problems), "problems": problems})

@@ -101,7 +101,7 @@ routes = routes_for("bridge")
 
 @routes.post("/steps", StepAnswer)
 async def submit(at: At, form: StepForm) -> Response:
-    """Submit a step's intent, or find it again."""
+    """Submit a step's intent, or return the matching existing intent."""
     await at.admit(form)
     if form.follows:
         await at.admit(id_in_form(form.follows, "follows"))
@@ -160,7 +160,7 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
 async def step(
     at: At, intent: RecordId, wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = 0.0
 ) -> Response:
-    """The state of an intent."""
+    """Get the status of an intent."""
     await at.admit(id_of(intent))
     wait_s = min(wait_s, at.surroundings.config.wait_max_s)
     answer = await api_steps.wait(at.service, id_of(intent), wait_s)
@@ -174,14 +174,14 @@ async def step(
 
 @routes.get("/steps/{intent}/columns", ComparedColumns)
 async def columns(at: At, intent: RecordId) -> Response:
-    """The classed columns of a permitted step's inputs."""
+    """Get the classified columns of a permitted step's inputs."""
     await at.admit(id_of(intent))
     return await at.answer(compared_columns, at.core, id_of(intent))
 
 
 @routes.post("/contact-columns", ContactColumns)
 async def contact_columns(at: At, form: ContactColumns) -> Response:
-    """Name the columns of an output in audit mode whose values look personal."""
+    """Report which columns of an output in audit mode appear to contain personal data."""
     # A worker's token must cover the asset, as for a refusal.
     await at.admit(RefusalForm("", "", [form.asset], ""))
     return await at.answer(note_contact_columns, at.core, form)
@@ -189,7 +189,7 @@ async def contact_columns(at: At, form: ContactColumns) -> Response:
 
 @routes.post("/returned-columns", ReturnedColumns)
 async def returned_columns(at: At, form: ReturnedColumns) -> Response:
-    """Note the columns that a step has returned for an export."""
+    """Report the columns that a step returned for an export."""
     await at.admit(RefusalForm("", "", [form.asset], ""))
     return await at.answer(note_returned, at.core, form)
 
@@ -203,20 +203,20 @@ async def read(at: At, form: ReadForm) -> Response:
 
 @routes.post("/table-reads", TableReadAnswer)
 async def table_read(at: At, form: TableReadForm) -> Response:
-    """The governed assets in a table that a step has not declared."""
+    """Find the governed assets stored in a table that a step reads without declaring it."""
     return await at.answer(undeclared_assets, at.core, form)
 
 
 @routes.post("/starts", StartAnswer)
 async def start(at: At, form: StartForm) -> Response:
-    """Begin the work on one output."""
+    """Start work on an output."""
     await at.admit(form)
     return await at.answer(lambda: sealing_keys.start(at.core, at.surroundings.home, form, at.sent_since()))
 
 
 @routes.post("/actuations", ActuationAnswer)
 async def actuate(at: At, form: ActuationForm) -> Response:
-    """Record a result."""
+    """Record a materialized output."""
     await at.admit(form)
     home, sharing, asset = at.surroundings.home, at.surroundings.sharing, asset_id(at.core, form.asset)
 
@@ -256,7 +256,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
 
 @routes.post("/failures", FailureAnswer)
 async def failure(at: At, form: FailureForm) -> Response:
-    """Say that work has failed."""
+    """Report that a step failed."""
     await at.admit(form)
     if not at.surroundings.config.openlineage_url:
         return json_answer(FailureAnswer(0))
@@ -265,42 +265,42 @@ async def failure(at: At, form: FailureForm) -> Response:
 
 @routes.post("/discards", DiscardAnswer)
 async def discard(at: At, form: DiscardForm) -> Response:
-    """Record a staged result that is not committed."""
+    """Record a staged result that was discarded instead of committed."""
     await at.admit(form)
     return await at.answer(actuations.discard, at.core, form, repeats=at.repeats_s is not None)
 
 
 @routes.post("/refusals", RefusalAnswer)
 async def refusal(at: At, form: RefusalForm) -> Response:
-    """Say why the bridge has refused a step."""
+    """Report why the pipeline integration refused a step."""
     await at.admit(form)
     return await at.answer(reported_refusals.note_everywhere, at.core, form, at.sent_since())
 
 
 @routes.post("/publications", GovernanceForm)
 async def publication(at: At, form: PublishedForm) -> Response:
-    """Record that partners get a copy of a version."""
+    """Record that a version is being copied to partners."""
     await at.admit(form)
     return await at.answer(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
 
 
 @routes.post("/releases", ReleaseAnswer)
 async def release(at: At, form: ReleaseForm) -> Response:
-    """Check whether a member may get a copy of a version."""
+    """Check whether a member may receive a copy of a version."""
     await at.admit(form)
     return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
 
 
 @routes.get("/kept-results", list[KeptResults])
 async def kept_results(at: At) -> Response:
-    """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
+    """List the versions that stores must retain for per-version approval. Workers see only their own assets."""
     results = await in_turns(at.service, copies.all_results_to_keep(at.core))
     return json_answer([kept for kept in results if at.worker is None or at.worker.covers(kept.asset)])
 
 
 @routes.get("/out-of-date", list[OldVersion])
 async def old(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
-    """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
+    """List your organization's out-of-date versions, starting after an ID. Workers see only their own assets."""
     while page := await in_turns(at.service, out_of_date_versions.old_versions(at.core, place, after)):
         if covered := [version for version in page if at.worker is None or at.worker.covers(version.asset)]:
             return json_answer(covered)
@@ -310,7 +310,7 @@ async def old(at: At, place: Literal["exchange", "store"] = "store", after: str 
 
 @routes.post("/deletions", DeletionAnswer)
 async def deletion(at: At, form: DeletionForm) -> Response:
-    """Record that a store has no file left of a version that is out of date."""
+    """Record that a store has deleted all files of an out-of-date version."""
     if at.worker is not None and form.place == "store":
         raise Refused(
             "outside_of_token", "Only the operator can confirm that your organization's files were deleted."
@@ -323,7 +323,7 @@ async def deletion(at: At, form: DeletionForm) -> Response:
 
 @routes.post("/explanations", ExplainAnswer)
 async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
-    """Explain what would be decided, without asking."""
+    """Predict the decision on a step without submitting it."""
     await at.admit(form)
     await api_steps.prepare(at.service, with_possible_inputs(form))
     reachable = at.service.reachable()
@@ -337,14 +337,14 @@ async def explain(at: At, form: StepForm, tier: Tier | None = None) -> Response:
 
 @routes.get("/governed-assets", GovernedForm)
 async def governed_assets(at: At) -> Response:
-    """The assets that signed policy covers, and those in audit mode. A change of audit mode is signed first."""
+    """List the assets covered by a signed policy and those in audit mode. Audit mode changes are signed first."""
     await at.service.call(follow_audit_mode, at.core)
     return await at.answer(node_state.governed_form, at.core)
 
 
 @routes.get("/partner-assets", list[PartnerAsset])
 async def partner_assets(at: At, *, out_of_date: bool = False, complete: bool = False) -> Response:
-    """The assets that partners publish or share. `out_of_date` and `complete` add versions that no step can read."""
+    """List the assets that partners publish or share. `out_of_date` and `complete` include unreadable versions."""
     answer = json_answer(await list_partner_assets(at, out_of_date=out_of_date, complete=complete))
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
@@ -360,7 +360,7 @@ async def check(at: At, form: CheckForm) -> Response:
 
 @routes.post("/values", PermitValues)
 async def values(at: At, form: ValuesForm) -> Response:
-    """The keys and lists that the obligations of a permit name."""
+    """Get the keys and lists that a permit's obligations require."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
     return await at.answer(values_of, at.core, at.surroundings.home, intent)

@@ -14,17 +14,17 @@ operator_routes = routes_for("operator")
 
 @routes.get("/code/statements", list[CodeStatement])
 async def code_statements(at: In) -> Response:
-    """The newest 1,000 statements about authors and reviews of code."""
+    """List the 1,000 most recent code authorship and review statements."""
     return await at.answer(statements_listed, at.core)
 
 
 @routes.post("/code", list[CodeLook])
 async def code(at: In, form: CodeForm) -> Response:
-    """The authors and reviews of some code, and the files that changed since its last review."""
+    """Get the authors and reviews of an asset's code, and the files changed since its last review."""
     return await at.answer(look_at_code, at.core, form)
 
 
 @operator_routes.post("/code/files", list[CodeLook])
 async def code_files(at: In, form: CodeForm) -> Response:
-    """Keep the lists of files of a reviewed checkout, so that later answers can name changes."""
+    """Store the file lists of a reviewed checkout, so that later responses can show what changed."""
     return await at.answer(keep_code, at.core, form)

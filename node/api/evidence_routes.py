@@ -20,7 +20,7 @@ routes = routes_for("bridge")
 
 @routes.post("/challenges", list[Challenged])
 async def challenges(at: At, form: ChallengesForm) -> Response:
-    """Challenges for the evidence of a step."""
+    """Get the challenges that a step's evidence must respond to."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
     await at.service.call(lambda: tracked_intent(at.core.coalitions.holder(intent, at.core), intent))
@@ -42,7 +42,7 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
 
 @routes.post("/evidence", EvidenceAnswer)
 async def give(at: At, form: EvidenceForm) -> Response:
-    """Give an intent new evidence."""
+    """Submit new evidence for an intent."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
 

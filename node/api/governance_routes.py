@@ -29,7 +29,7 @@ proposals = routes_for("operator")
 
 @trials.post("/policy-trials/explanations", ExplainAnswer)
 async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Response:
-    """Explain what would be decided under a draft of policies."""
+    """Predict the decision on a step under draft policies."""
     await prepare(at.service, with_possible_inputs(form.step))
     reachable = at.service.reachable()
 
@@ -43,7 +43,7 @@ async def explain(at: In, form: StepTrialForm, tier: Tier | None = None) -> Resp
 
 @trials.post("/policy-trials/decisions", DecisionTrialAnswer)
 async def decisions(at: In, form: DecisionTrialForm) -> Response:
-    """Judge past decisions again, under a draft of policies."""
+    """Re-evaluate past decisions under draft policies."""
     return await at.answer(try_decisions, at.core, form)
 
 
@@ -61,5 +61,5 @@ async def withdraw(at: In, form: DeclineForm) -> Response:
 
 @proposals.post("/invitations", OpenedInvitation)
 async def invite(at: At, form: InvitationForm) -> Response:
-    """Let the holder of a code reach this node, for `comity coalition invite`."""
+    """Allow the holder of an invitation code to connect to this node. Used by `comity coalition invite`."""
     return json_answer(await at.surroundings.invitations.open(id_of(form.key), form.until, form.coalition))

@@ -33,7 +33,7 @@ reader_routes = routes_for("reader")
 
 @routes.post("/keys", KeysAnswer)
 async def input_keys(at: At, form: KeysForm) -> Response:
-    """The keys of sealed inputs, from their writers."""
+    """Get the keys for sealed inputs from the members that wrote them."""
     # A worker gets keys under its own intents, and checks only versions that it could copy.
     await at.admit(ReleaseForm(form.to_check, "") if form.to_check else id_in_form(form.intent, "intent"))
     home = at.surroundings.home
@@ -78,7 +78,7 @@ async def _from_writer(service: Service, writer: str, request: AskKeysFrame) -> 
 
 @reader_routes.post("/sealed-versions", SealedVersions)
 async def sealed_versions(at: At, form: SealedVersions) -> Response:
-    """Those of some versions of this organization that a policy seals."""
+    """Check which of the given versions from your organization must be sealed."""
 
     def is_sealed(version: bytes) -> bool | None:
         core = at.core.coalitions.holder(version, at.core)

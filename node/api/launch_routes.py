@@ -32,7 +32,7 @@ routes = routes_for("bridge")
 
 @routes.post("/launches", LaunchAnswer)
 async def launch(at: At, form: LaunchForm) -> Response:
-    """Ask for the steps of a run before it is launched."""
+    """Request decisions on a run's steps before the run is launched."""
     await at.admit(form)
     launches.require_bounds(form)
     service, core, config, repeats = at.service, at.core, at.surroundings.config, at.repeats
@@ -67,7 +67,7 @@ async def launch(at: At, form: LaunchForm) -> Response:
 
 @routes.post("/launches/standings", list[RunStanding])
 async def standings(at: At, form: StandingsForm) -> Response:
-    """The state of held runs."""
+    """Get the status of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
         raise Refused("form_invalid", f"`runs` can have at most {RUNS_ASKED_MAX} entries.", 422)
     return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
@@ -75,13 +75,13 @@ async def standings(at: At, form: StandingsForm) -> Response:
 
 @routes.get("/launches/held", list[str])
 async def held(at: At) -> Response:
-    """The runs that the node remembers as held."""
+    """List the runs that the node is tracking as held."""
     return await at.answer(_held_runs_by_last_poll, at)
 
 
 @routes.post("/launches/ended", EndedRunAnswer)
 async def ended(at: At, form: EndedRunForm) -> Response:
-    """End a held run, and withdraw its intents that no other run waits for."""
+    """End a held run, and withdraw any of its intents that no other run is waiting for."""
     await at.admit(form)
     return await at.answer(held_run_updates.end, at.core, form.run)
 

@@ -115,7 +115,7 @@ async def _body(request: Request, kind: type[Any]) -> Any:
 
 
 def _untyped_body(body: bytes) -> object:
-    """None if the body is not JSON: msgspec stops at the first wrong value, and has not read the rest."""
+    """The outcome for one asset in an intent."""
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         return msgspec.json.decode(body)
     return None

@@ -36,7 +36,7 @@ class RecordForm:
 
 @routes.post("/records", TakenRecord)
 async def submit(at: At, form: RecordForm) -> Response:
-    """Submit a signed record, such as an approval, a credential or a revocation."""
+    """Submit a signed record, such as an approval, credential, or revocation."""
     try:
         data = base64.b64decode(form.record, validate=True)
     except ValueError as exc:
@@ -56,7 +56,7 @@ async def _context_for_record(at: RequestContext, data: bytes) -> RequestContext
 
 @routes.post("/looks", list[LookPart])
 async def looks(at: In, form: LookForm) -> Response:
-    """Show the rows of a result to a person who may approve it, and record the look."""
+    """Show a result's rows to a person who can approve it, and record the preview."""
     answer = json_answer(await look(at.service, at.surroundings.runners, form))
     answer.headers["cache-control"] = "no-store"
     return answer
@@ -64,7 +64,7 @@ async def looks(at: In, form: LookForm) -> Response:
 
 @routes.get("/withheld", WithheldPage)
 async def withheld(at: In, asset: str = "", skip: Unsigned = 0) -> Response:
-    """The rows that obligations left out of this organization's tables, and their values."""
+    """List the rows that obligations removed from your organization's tables, with their values."""
     days = at.surroundings.config.withheld_days
     return await at.answer(withheld_page, at.core, days, asset, skip)
 
@@ -78,7 +78,7 @@ async def withdraw(at: At, form: WithdrawalForm) -> Response:
 
 @routes.post("/verifications", VerificationAnswer)
 async def verify(at: At, form: VerificationForm, request: Request) -> Response:
-    """Report for this organization what was found in a version."""
+    """Publish your organization's verification result for a version."""
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
     knowing = await at.service.call(cores_knowing, at.core, form.name) if at.service.beside else []
     if form.outcome == "failed" and knowing and COALITION not in request.headers:
@@ -90,6 +90,6 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
 
 @routes.post("/verifications/withdrawals", WithdrawalAnswer)
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
-    """Withdraw a report of this node about a version."""
+    """Withdraw a report that this node published about a version."""
     at = await at.about(form.record)
     return await at.answer(verifications.withdraw, at.core, id_of(form.record))

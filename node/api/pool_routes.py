@@ -85,14 +85,14 @@ async def _context_for_table(
 
 @routes.get("/offered-tables", list[OfferedTable])
 async def offered_tables(at: At, request: Request) -> Response:
-    """The tables for pooled queries, with their terms and offers."""
+    """List the tables available for pooled queries, with their definitions and offers."""
     cores = await _named_or_all_cores(at, request)
     return await at.answer(lambda: [table for core in cores for table in showing.offered_tables(core)])
 
 
 @routes.post("/questions", QuestionEntry)
 async def ask(at: At, form: QuestionForm, request: Request) -> Response:
-    """Sign a question for the sites. Each site compiles the SQL itself."""
+    """Sign a pooled query for the sites. Each site compiles the SQL itself."""
     await at.admit(form)
     core, config = (await _context_for_table(at, request, form.table)).core, at.surroundings.config
     return await at.answer(
@@ -102,7 +102,7 @@ async def ask(at: At, form: QuestionForm, request: Request) -> Response:
 
 @routes.post("/site-answers", SiteAnswer)
 async def collect(at: At, form: CollectForm) -> Response:
-    """Ask a site for its answer to a question."""
+    """Request a site's response to a pooled query."""
     at = at.of(await at.service.call(at.core.coalitions.holder, id_of(form.question), at.core))
     question = await at.service.call(asking.own_question, at.core, form.question)
     await at.admit(QuestionForm(question.body.table, question.body.sql))
@@ -113,7 +113,7 @@ async def collect(at: At, form: CollectForm) -> Response:
 
 @routes.post("/pooled", PooledAnswer)
 async def pooled(at: At, form: PooledForm) -> Response:
-    """Keep pooled figures, and get the records for their proof."""
+    """Store the result of a pooled query, and get the records for its proof."""
     await at.admit(ReleaseForm(form.version, ""))
     core, version = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
     if not form.with_bundle:
@@ -124,21 +124,21 @@ async def pooled(at: At, form: PooledForm) -> Response:
 
 @operator_routes.post("/offers", OwnOffer)
 async def offer(at: At, form: OfferForm, request: Request) -> Response:
-    """Offer a table, if it fits the terms."""
+    """Offer a table for pooled queries, if it matches the table definition."""
     at = await _context_for_table(at, request, form.table)
     return json_answer(await at.surroundings.site.offer(at.service, form))
 
 
 @operator_routes.post("/offer-changes", OwnOffer)
 async def change_offer(at: At, form: OfferChange, request: Request) -> Response:
-    """Withdraw an offer, or accept the loss of its memory."""
+    """Withdraw an offer, or accept the loss of its response history."""
     at = await _context_for_table(at, request, form.table, or_offer=True)
     return json_answer(await at.surroundings.site.change(at.service, form))
 
 
 @operator_routes.get("/offers", list[OwnOffer])
 async def own_offers(at: At, request: Request) -> Response:
-    """The offers of this organization. The node compares each table with its terms again."""
+    """List your organization's offers. The node checks each table against its definition again."""
     site, entries = at.surroundings.site, list[OwnOffer]()
     for core in await _named_or_all_cores(at, request):
         for standing in await at.service.call(standing_offers, core):
@@ -151,7 +151,7 @@ async def own_offers(at: At, request: Request) -> Response:
 async def questions(
     at: At, request: Request, limit: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 50, beginning: str = ""
 ) -> Response:
-    """The newest questions of all members, with this organization's answers. `beginning` is that of their ids."""
+    """List all members' recent pooled queries and your site's responses. `beginning` filters by ID prefix."""
     site, entries = at.surroundings.site, list[QuestionEntry]()
     for core in await _named_or_all_cores(at, request):
         reading = showing.question_entries(core, site.home, site.failures, limit, beginning)
@@ -161,5 +161,5 @@ async def questions(
 
 @operator_routes.get("/figures/{version}", FigureTable)
 async def figures(at: At, version: RecordId) -> Response:
-    """The figures that this organization has pooled, or those of an own answer that has left."""
+    """Get the aggregates that your organization pooled, or those in a response that your site sent."""
     return await at.answer(showing.figures_of, at.core, at.surroundings.home, id_of(version))

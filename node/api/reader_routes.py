@@ -155,38 +155,38 @@ async def _page_answer(
 
 @routes.get("/status", NodeStatus)
 async def status(at: In) -> Response:
-    """The state of the node and its connections."""
+    """Get the status of the node and its connections."""
     connected, seen = at.service.connected(), at.surroundings.seen()
     return await at.answer(status_with_health, at.core, connected, at.surroundings.listens(), seen)
 
 
 @routes.get("/coalition", Coalition)
 async def coalition(at: In) -> Response:
-    """The members of the coalition and its rules."""
+    """Get the coalition's members and policies."""
     return await at.answer(views.coalition, at.core, at.surroundings.addresses())
 
 
 @routes.get("/credentials", list[CredentialEntry], _PAGE_HEADERS)
 async def credentials(at: In, chosen: SelectionParameter) -> Response:
-    """The credentials that this node holds."""
+    """List the credentials stored on this node."""
     return await _page_answer(at, api_listings.credentials, chosen)
 
 
 @routes.get("/revocations", list[RevocationEntry], _PAGE_HEADERS)
 async def taken_back(at: In, chosen: SelectionParameter) -> Response:
-    """The newest revocations, and which members have acknowledged them."""
+    """List recent revocations and the members that have acknowledged them."""
     return await _page_answer(at, api_listings.revocations, chosen)
 
 
 @routes.get("/intents", list[IntentSummary], _PAGE_HEADERS)
 async def intents(at: In, chosen: SelectionParameter) -> Response:
-    """The newest intents."""
+    """List recent intents."""
     return await _page_answer(at, api_listings.intents, chosen)
 
 
 @routes.get("/intents/{intent}", IntentDetails)
 async def intent(at: In, intent: RecordId) -> Response:
-    """One intent, with votes, causes and needs."""
+    """Get an intent with its votes, causes, and requirements."""
     shown = await at.service.call(intents_and_decisions.intent, at.core, await at.held(id_of(intent)))
     shown["facts"] = await at.service.call(request_facts, at.core, id_of(intent))
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
@@ -194,19 +194,19 @@ async def intent(at: In, intent: RecordId) -> Response:
 
 @routes.get("/decisions", list[DecisionSummary], _PAGE_HEADERS)
 async def decisions(at: In, chosen: SelectionParameter) -> Response:
-    """The newest permits and refusals."""
+    """List recent permits and refusals."""
     return await _page_answer(at, api_listings.decisions, chosen)
 
 
 @routes.get("/decisions/{decision}", DecisionDetails)
 async def decision(at: In, decision: RecordId) -> Response:
-    """One decision, or the newest decision on an intent."""
+    """Get a decision, or the latest decision on an intent."""
     return await at.answer(intents_and_decisions.decision, at.core, id_of(decision))
 
 
 @routes.get("/workings/{named}", DecisionWorkings)
 async def workings_of(at: In, named: RecordId) -> Response:
-    """The evaluation trace of one vote, or of all votes on a decision or an intent."""
+    """Get the evaluation trace of one vote, or of all votes on a decision or intent."""
     core, service, record_id = at.core, at.service, id_of(named)
     await service.bring(partial(workings.missing_for, core, record_id), FETCH_S)
     round_ = await service.call(workings.round_of, core, record_id)
@@ -222,43 +222,43 @@ async def workings_of(at: In, named: RecordId) -> Response:
 
 @routes.get("/waiting", list[WaitingIntent], _PAGE_HEADERS)
 async def waiting(at: In, chosen: SelectionParameter) -> Response:
-    """Everything that waits, and what would help."""
+    """List everything that is waiting and what would unblock it."""
     return await _page_answer(at, api_listings.waiting, chosen)
 
 
 @routes.get("/records/{record}", RecordDetails)
 async def record(at: In, record: RecordId) -> Response:
-    """One record, decoded."""
+    """Get a decoded record."""
     return await at.answer(intents_and_decisions.record, at.core, await at.held(id_of(record)))
 
 
 @routes.get("/proposals", list[EpochProposal])
 async def proposals(at: In) -> Response:
-    """The proposed configuration versions, with their signers."""
+    """List the proposed configuration versions (epochs) and who has signed them."""
     return await at.answer(proposing.proposals, at.core)
 
 
 @routes.get("/departures/{member}", Departure)
 async def departures(at: In, member: str) -> Response:
-    """The data, credentials and intents that are concerned if a member leaves."""
+    """List the data, credentials, and intents that would be affected if a member left."""
     return await at.answer(departure, at.core, member)
 
 
 @routes.get("/transitions", list[TransitionEntry], _PAGE_HEADERS)
 async def transitions(at: In, chosen: SelectionParameter) -> Response:
-    """Statements by which owners waive their consent right or allow a lower trust tier."""
+    """List the statements in which owners waive their right to consent or allow a lower trust tier."""
     return await _page_answer(at, api_listings.transitions, chosen)
 
 
 @routes.get("/releases", list[ReleaseEntry], _PAGE_HEADERS)
 async def copies_agreed(at: In, chosen: SelectionParameter) -> Response:
-    """The agreements to copies for partners, and the copies that wait for one."""
+    """List approvals of copies for partners, and the copies that are awaiting approval."""
     return await _page_answer(at, api_listings.releases, chosen)
 
 
 @routes.get("/ids/{beginning}", list[NamedRecord])
 async def ids(at: At, beginning: str) -> Response:
-    """The records whose id begins with these digits."""
+    """Find records by ID prefix."""
     return await at.answer(
         lambda: [entry for core in at.core.coalitions for entry in record_lookup.ids_from(core, beginning)]
     )
@@ -266,7 +266,7 @@ async def ids(at: At, beginning: str) -> Response:
 
 @routes.get("/lineage/{name:path}", Lineage | PartitionList)
 async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str | None = None) -> Response:
-    """The lineage of an asset or a version."""
+    """Get the lineage of an asset or version."""
     slots = await at.service.call(record_lookup.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
         return await at.answer(ancestry.partitions, at.core, slots)
@@ -276,7 +276,7 @@ async def lineage(at: In, name: str, chosen: SelectionParameter, partition: str 
 
 @routes.get("/bundles/{name:path}", Content(BUNDLE_TYPE))
 async def bundle(at: In, name: str, partition: str | None = None) -> Response:
-    """A bundle that anybody can verify."""
+    """Export a bundle that anyone can verify offline."""
     target = await fetch_lineage(at.service, name, partition)
     data = await at.service.call(ancestry.bundle, at.core, target)
     return Response(data, media_type=BUNDLE_TYPE)
@@ -284,14 +284,14 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
 
 @routes.get("/verifications/{name:path}", VersionReports)
 async def said(at: In, name: str, partition: str | None = None) -> Response:
-    """The reports for and against a version."""
+    """List the positive and negative reports on a version."""
     target = await fetch_lineage(at.service, name, partition)
     return await at.answer(reports_on, at.core, target)
 
 
 @routes.get("/why/{name:path}", Reasons)
 async def because(at: In, name: str, column: str = "") -> Response:
-    """The intents behind a run, an asset or an id, with their decisions. `column` names a column of the asset."""
+    """Get the intents and decisions for a run, asset, or ID. Use `column` to explain one column of an asset."""
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
@@ -303,51 +303,51 @@ async def because(at: In, name: str, column: str = "") -> Response:
 
 @routes.get("/uses/{name:path}", AssetUses)
 async def uses(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
-    """The uses of an asset with their purposes, and the copies that partners got."""
+    """List the uses of an asset, their purposes, and the copies that partners received."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
 
 
 @routes.get("/results/{name:path}", ResultDetails)
 async def result(at: In, name: str) -> Response:
-    """The facts of a version whose copies need an approval of their own."""
+    """Get the details of a version that needs its own approval before it is copied."""
     return await at.answer(result_details, at.core, name)
 
 
 @routes.get("/made-from/{name:path}", AssetsMade)
 async def made_from(at: In, name: str, since: Unsigned = 0, before: Unsigned = INT_MAX) -> Response:
-    """The assets that derive from an asset, directly or through several steps."""
+    """List the assets derived from an asset, directly or indirectly."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
 
 @routes.get("/observations", ObservationReport)
 async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
-    """The decisions that steps in audit mode would have received."""
+    """Get the decisions that steps in audit mode would have received."""
     return await at.answer(observation_report, at.core, pattern, since)
 
 
 @routes.get("/exports", Exports)
 async def exports(at: In) -> Response:
-    """The own exports with their kept, replaced, withheld and undecided columns."""
+    """List your organization's exports with their kept, masked, withheld, and undecided columns."""
     return await at.answer(exports_of, at.core)
 
 
 @routes.get("/endings", list[Ending])
 async def endings(at: In) -> Response:
-    """The organization's certificates, credentials and other things that end, and have no successor."""
+    """List your organization's certificates, credentials, and other expiring items that have not been renewed."""
     return await at.answer(lambda: own_endings(at.core, for_renewal=True))
 
 
 @routes.get("/owner-policies", list[OwnerPolicyEntry])
 async def consents(at: In) -> Response:
-    """The owners' policies on consent to the use of their data."""
+    """List the owner policies, in which owners consent to uses of their data."""
     return await at.answer(owner_words.owner_policies, at.core)
 
 
 @routes.post("/page-links", PageLink)
 async def page_link(at: At, request: Request) -> Response:
-    """A link that lets one browser into the web page, once."""
+    """Create a single-use sign-in link for the web UI."""
     role: PageRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
     link: PageLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
     return json_answer(link)
@@ -355,7 +355,7 @@ async def page_link(at: At, request: Request) -> Response:
 
 @metrics_routes.get(PATH, Content(CONTENT_TYPE_LATEST, {"type": "string"}))
 async def metrics(at: At) -> Response:
-    """The metrics of the node, for Prometheus."""
+    """Get the node's metrics in Prometheus format."""
     return Response(await at.surroundings.facts.text(), media_type=CONTENT_TYPE_LATEST)
 
 

@@ -59,7 +59,7 @@ operator_routes = routes_for("operator")
 
 @operator_routes.post("/shares", list[ShareState])
 async def change_share(at: At, request: Request, form: ShareForm) -> Response:
-    """Share an asset with partners, or stop that. Unless a coalition is named, a stop holds in all of them."""
+    """Start or stop sharing an asset. Stopping applies to all coalitions unless you specify one."""
     if request.headers.get(COALITION):
         changed = [await at.meant(request)]
     else:
@@ -107,7 +107,7 @@ async def _state_in(at: RequestContext, asset: str) -> ShareState:
 
 @reader_routes.get("/shares", list[ShareState])
 async def list_shares(at: At) -> Response:
-    """The shares in all coalitions, with the version that each recipient has fetched last."""
+    """List the shares in all coalitions, with the version that each recipient last fetched."""
     cores = await at.service.call(at.core.coalitions.present)
     return json_answer(
         [await _state_in(at.of(core), asset) for core in cores for asset in sorted(core.shares)]
@@ -127,7 +127,7 @@ async def file_part(
     ] = "",
     salted: bool = False,
 ) -> Response:
-    """Give the node a part of the file of a shared output, as the body, before the version is recorded."""
+    """Upload part of a shared output's file as the request body, before the version is recorded."""
     core, started = await at.service.call(shares.start_of, at.core, id_in_form(start, "start"))
     await at.admit(started.body.intent)
     upload = await at.service.call(shares.upload_under, core, started, partition)
@@ -140,14 +140,14 @@ async def file_part(
 
 @routes.get("/steps/{intent}/files", list[PartnerFile])
 async def partner_files(at: At, intent: RecordId, asset: str) -> Response:
-    """The files of a partner's asset that a permitted step reads."""
+    """List the files of a partner's asset that a permitted step reads."""
     await at.admit(id_of(intent))
     return await at.answer(fetches.partner_files, at.core, id_of(intent), asset)
 
 
 @routes.post("/file-ranges", Content(BYTES, {"type": "string", "format": "binary"}))
 async def fetch(at: At, form: RangeForm) -> Response:
-    """A range of the files of a step's inputs, as their writer sends it (docs/spec/sharing.md)."""
+    """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
     await at.admit(id_in_form(form.intent, "intent"))
     held, writer, ask = await at.service.call(fetches.file_request, at.core, form)
     service, store_terms = at.service.of(held.core), partial(_store_terms, at.of(held.core), ask.permit)

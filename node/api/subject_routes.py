@@ -29,7 +29,7 @@ reader_routes = routes_for("reader")
 
 @routes.post("/subject-keys", IndexKeyAnswer)
 async def key(at: At, form: IndexKeyForm) -> Response:
-    """The key for the index of subjects of one version."""
+    """Get the key for a version's data subject index."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
     home = at.surroundings.home
 
@@ -44,7 +44,7 @@ async def key(at: At, form: IndexKeyForm) -> Response:
 
 @routes.post("/subject-indexes", IndexPartAnswer)
 async def part(at: At, form: IndexPartForm) -> Response:
-    """Keep a part of the index of subjects of one version."""
+    """Upload part of a version's data subject index."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
     complete = await trio.to_thread.run_sync(subject_indexes.keep_part, at.surroundings.home, form)
     return json_answer(IndexPartAnswer(complete))
@@ -52,7 +52,7 @@ async def part(at: At, form: IndexPartForm) -> Response:
 
 @reader_routes.get("/indexed-versions", IndexedPage)
 async def versions(at: In, asset: str = "", after: Unsigned = 0) -> Response:
-    """The versions of this organization that have an index of subjects."""
+    """List your organization's versions that have a data subject index."""
     return await at.answer(indexed_page, at.core, asset, after)
 
 

@@ -101,7 +101,7 @@ def quorum_stands(request: Request[Use]) -> Iterator[UnmetCondition]:
             yield UnmetCondition(
                 TermForm("voted_twice", message=text),
                 core,
-                hint=("Resubmit the step. The remaining members' votes may be enough."),
+                hint="Resubmit the step. The remaining members' votes may be enough.",
             )
 
 

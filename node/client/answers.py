@@ -37,150 +37,152 @@ IntentStanding: TypeAlias = Literal[
 
 
 class Restriction(TypedDict):
-    """An obligation under which a version was made."""
+    """An obligation that applied when a version was created."""
 
     code: str
-    """The stable code. `comity cause CODE` explains it."""
+    """The stable code. Run `comity cause CODE` for an explanation."""
     parameters: dict[str, ParameterForm]
-    """The values that belong to the code."""
+    """The code's parameters."""
     message: str
-    """One sentence for people."""
+    """A human-readable description."""
 
 
 class Term(Restriction):
-    """A cause, a need or an obligation."""
+    """A cause, requirement, or obligation."""
 
     rule: str
-    """The id of the policy's rule, if a rule asks for it."""
+    """The ID of the policy rule, if the item comes from a rule."""
 
 
 class WaitingNeed(Term):
-    """Something that an intent waits for."""
+    """A requirement that an intent is waiting for."""
 
     deed: str
-    """The command that would help, or a sentence that says what to do."""
+    """The command that would satisfy the requirement, or a description of what to do."""
 
 
 class VoteCause(Term):
-    """A cause that a vote names."""
+    """A cause listed in a vote."""
 
     mode: str
-    """The outcome that the policy's rule asks for; empty if the cause comes from no rule in force."""
+    """The outcome that the policy rule requires. Empty if the cause does not come from an active rule."""
 
 
 class RequestedAsset(TypedDict):
-    """One asset that an intent would make."""
+    """An asset that an intent would materialize."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     items: int
-    """The number of partitions to make; 1 for an asset without partitions."""
+    """The number of partitions to materialize, or 1 for an unpartitioned asset."""
     partitions: list[str]
     """The first eight partitions."""
     generations: list[int]
-    """The generations of these partitions; empty if they are not known yet."""
+    """The generations of these partitions. Empty if they are not known yet."""
 
 
 class IntentSummary(TypedDict):
-    """An intent in a list."""
+    """A summary of an intent."""
 
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     member: str
-    """The organization that asks."""
+    """The organization that submitted the request."""
     at: int
     """When the intent was signed."""
     realm: str
-    """The environment in which the result counts, such as `production`."""
+    """The environment that the result belongs to, such as `production`."""
     standing: IntentStanding
-    """The state of the intent."""
+    """The status of the intent."""
     own_vote: str
-    """The vote of this organization on a partner's intent; empty for an own intent."""
+    """Your organization's vote on a partner's intent. Empty for your own intents."""
     requester: str
-    """The person, agent or automation that asks."""
+    """The person, agent, or automation that submitted the request."""
     purpose: str
     """The purpose of the work."""
     run: str
-    """The orchestrator's id of the run."""
+    """The orchestrator's run ID."""
     step: str
-    """The orchestrator's name of the step."""
+    """The step's name in the orchestrator."""
     job: str
-    """The orchestrator's name of the job."""
+    """The job's name in the orchestrator."""
     assets: list[RequestedAsset]
-    """The assets that would be made."""
+    """The assets that would be materialized."""
 
 
 class NamedVersion(TypedDict):
     """A version of an asset."""
 
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     asset: str
-    """The whole asset id; empty if this node does not hold the materialization record."""
+    """The fully qualified asset ID. Empty if this node does not have the materialization record."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
 
 
 class WaitingSummary(IntentSummary):
-    """An intent that waits, before it is compared with others."""
+    """A waiting intent, without the comparison to other waiting intents."""
 
     causes: list[VoteCause]
-    """Why the intent is not permitted yet. Causes with the mode `restrict` would restrict it once it is permitted."""
+    """Why the intent is not permitted yet. Causes with the mode `restrict` would restrict the output once it is
+    permitted.
+    """
     needs: list[WaitingNeed]
-    """Things that would help, such as an approval."""
+    """The unmet requirements, such as an approval."""
     votes: dict[str, str]
-    """By member: the mode of its vote, `silent`, or the code that says why it gave no vote."""
+    """Each member's vote, `silent` if it did not respond, or a code that explains why it did not vote."""
     asks: int
-    """How often the members were asked."""
+    """The number of times the intent was put to a vote."""
     goes_on_by_itself: bool
-    """Whether the node goes on without anybody's help."""
+    """Whether the node will proceed automatically, without anyone taking action."""
     version: NotRequired[str]
-    """The id of a version whose copy waits for its own approval. The entry then has no `intent`."""
+    """The ID of a version that is awaiting approval before it is copied. Such an entry has no `intent`."""
 
 
 class WaitingIntent(WaitingSummary):
-    """An intent that waits, a step of a held run, or a step whose results wait to be copied for partners."""
+    """A waiting intent, a step in a held run, or a step whose results are waiting to be copied to partners."""
 
     inputs_differ: list[NamedVersion]
-    """Up to eight input versions that only some of the waiting intents for the same assets read."""
+    """Up to eight input versions that are read by some, but not all, of the waiting intents for the same assets."""
     inputs_differ_more: int
-    """The number of further such versions."""
+    """The number of additional versions that are not listed in `inputs_differ`."""
 
 
 class PermittedPart(TypedDict):
     """The part of one output that a permit allows."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     mode: ModeForm
-    """`execute` for the whole output, `restrict` for a part."""
+    """`execute` if the entire output is allowed, or `restrict` if only part of it is."""
     columns: list[str]
     """The columns that may be written, in declared order."""
     all_columns: bool
     """Whether every column may be written."""
     obligations: list[Term]
-    """The conditions under which the output may be made."""
+    """The obligations that the step must meet."""
     is_listed: NotRequired[bool]
-    """True if `columns` are an export's list. An empty list then allows no column."""
+    """True if `columns` is an export's allowlist. In that case, an empty list allows no columns."""
 
 
 class ConsideredWay(TypedDict):
-    """One execution mode, and what the node foresaw of it."""
+    """An execution mode and the outcome that the node predicted for it."""
 
     way: Way
-    """`dry_run`, `sampled`, `isolated` or `staged`."""
+    """`dry_run`, `sampled`, `isolated`, or `staged`."""
     outcome: WayOutcome
-    """The outcome that the node foresaw."""
+    """The predicted outcome."""
     chosen: bool
-    """Whether the work is done in this execution mode."""
+    """Whether this execution mode was chosen."""
     causes: list[Term]
-    """Why the outcome is less than `execute`."""
+    """Why the outcome is not `execute`."""
     needs: list[Term]
-    """Things that would help."""
+    """The unmet requirements."""
 
 
 class Statement(TypedDict):
@@ -189,13 +191,13 @@ class Statement(TypedDict):
     member: str
     """The author's organization."""
     by: str
-    """The author; empty if this node does not hold the credential."""
+    """The author. Empty if this node does not have the credential."""
     classes: list[str]
     """The authority classes of the author's credential."""
     key: str
-    """The id of the key that signed."""
+    """The ID of the signing key."""
     credential: str
-    """The id of the author's credential."""
+    """The ID of the author's credential."""
     at: int
     """When the statement was signed."""
 
@@ -204,68 +206,72 @@ class ApprovalSummary(Statement):
     """An approval of an intent."""
 
     approval: str
-    """The id of the approval."""
+    """The ID of the approval."""
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     not_after: int
-    """When the approval ends."""
+    """When the approval expires."""
     realm: str
     """The environment of the approval."""
     state: ApprovalState
-    """`counts`, `withdrawn`, `expired`, `of something else` or `does not count`."""
+    """`counts` (valid), `withdrawn`, `expired`, `of something else` (it approves different content), or `does not
+    count` (invalid).
+    """
     reason: str
-    """The code that says why the approval does not count."""
+    """The code that explains why the approval is not valid."""
     why: str
-    """The same as a sentence. If the approval counts and does not help, this says whose approval is wanted."""
+    """The same reason in readable form. If the approval is valid but insufficient, this states whose approval is
+    required.
+    """
 
 
 class DeclinedApproval(Statement):
-    """A statement by which somebody declined to approve an intent."""
+    """A statement in which someone declined to approve an intent."""
 
     record: str
-    """The id of the newest such statement of this person."""
+    """The ID of this person's most recent statement declining the intent."""
     records: list[str]
-    """The ids of all such statements of this person."""
+    """The IDs of all of this person's statements declining the intent."""
     reason: str
     """The person's reason."""
 
 
 class IntentInput(TypedDict):
-    """An input of an intent. All fields but `held` are missing if this node does not hold its record."""
+    """An input of an intent. If this node does not have the input's record, only `held` is present."""
 
     held: bool
-    """Whether this node holds the input's materialization record."""
+    """Whether this node has the input's materialization record."""
     asset: NotRequired[str]
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: NotRequired[str]
-    """The partition."""
+    """The partition key."""
     generation: NotRequired[int]
-    """The generation."""
+    """The generation (version number)."""
     member: NotRequired[str]
-    """The organization that made the input."""
+    """The organization that wrote the input."""
     made_at: NotRequired[int]
-    """When the input was made."""
+    """When the input was created."""
     owners: NotRequired[list[str]]
-    """The members that have a consent right over the input."""
+    """The members that own the input and must consent to its use."""
     data_classes: NotRequired[list[str]]
     """The data classes of the input."""
     tier: NotRequired[int]
-    """The trust tier of the process that made the input."""
+    """The trust tier of the process that wrote the input."""
 
 
 class IntentVotes(TypedDict):
     """The votes on an intent and their result, as far as this node knows them."""
 
     causes: list[VoteCause]
-    """Why the outcome is less than `execute`. For a partner's intent: why this organization voted as it did."""
+    """Why the outcome is not `execute`. For a partner's intent, these are the reasons for your organization's vote."""
     needs: list[Term]
-    """Things that would help, such as an approval."""
+    """The unmet requirements, such as an approval."""
     votes: dict[str, str]
-    """By member: the mode of its vote, `silent`, or the code that says why it gave no vote."""
+    """Each member's vote, `silent` if it did not respond, or a code that explains why it did not vote."""
     permit: str
-    """The id of the permit; empty if there is none."""
+    """The ID of the permit. Empty if there is none."""
     refusal: str
-    """The id of the refusal; empty if there is none."""
+    """The ID of the refusal. Empty if there is none."""
 
 
 class KnownOfIntent(IntentVotes):
@@ -279,171 +285,176 @@ class PursuedIntent(TypedDict, total=False):
     """Facts that only the node of the requester has. A partner's intent has none of them but `outcome`."""
 
     outcome: StepOutcome
-    """The outcome of the newest decision or vote. For a partner's intent only that of a decision."""
+    """The outcome of the latest decision or vote. For a partner's intent, only decisions are reported."""
     outputs: list[PermittedPart]
-    """The outputs that may be made. Only for an own intent."""
+    """The permitted outputs. Present only for your organization's intents."""
     expires: int
-    """Until when the work may begin. Only for an own intent."""
+    """The deadline for starting the work. Present only for your organization's intents."""
     way: Way
-    """The execution mode: `dry_run`, `sampled`, `isolated` or `staged`. Only for an own intent."""
+    """The execution mode: `dry_run`, `sampled`, `isolated`, or `staged`. Present only for your organization's intents.
+    """
     ways: list[ConsideredWay]
-    """The execution modes that the node considered. Only for an own intent."""
+    """The execution modes that the node considered. Present only for your organization's intents."""
     way_reason: str
-    """Why the node chose this execution mode, as a sentence. Only for an own intent."""
+    """Why the node chose this execution mode. Present only for your organization's intents."""
     asks: int
-    """How often the members were asked. Only for an own intent."""
+    """The number of times the intent was put to a vote. Present only for your organization's intents."""
     ask: str
-    """The id of the newest ask. Only for an own intent."""
+    """The ID of the latest vote request. Present only for your organization's intents."""
 
 
 class AgentStatement(TypedDict):
-    """The SQL behind an intent. docs/spec/lineage.md section 7 has its digest."""
+    """The SQL for an intent. Section 7 of docs/spec/lineage.md defines its digest."""
 
     salt: str
-    """In hex."""
+    """The salt, in hex."""
     text: str
-    """As the agent wrote it."""
+    """The SQL exactly as the agent wrote it."""
 
 
 class RequestFact(TypedDict):
-    """One fact about an intent, in words for the person who approves it."""
+    """A fact about an intent, written for the person who approves it."""
 
     label: str
-    """The subject of the fact, such as `Purpose`. Labels and words may change between releases."""
+    """The topic of the fact, such as `Purpose`. Labels and wording may change between releases."""
     lines: list[list[Any]]
-    """Each line in parts: texts of Comity, and objects whose `name` is a text that somebody else chose."""
+    """The lines, each split into parts. Strings are Comity's own text. Objects have a `name` with text supplied by
+    someone else.
+    """
 
 
 class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
-    """One intent with everything that this node knows of it."""
+    """An intent and everything that this node knows about it."""
 
     open: bool
-    """Whether the intent may still be decided."""
+    """Whether the intent can still be decided."""
     stopped: bool
-    """Whether the intent is permitted, but no work may begin any more."""
+    """Whether the intent was permitted but work can no longer start."""
     lapsed: NotRequired[bool]
-    """Whether its unused permit has ended early, as by a change of rules. Its step has the members asked again."""
+    """Whether the unused permit lapsed early, for example because the rules changed. The step then requests a new vote.
+    """
     replaced_by: str
-    """The id of the intent with which the same run has asked anew for this work; empty if none is known here."""
+    """The ID of the intent that the same run submitted to replace this one. Empty if this node knows of none."""
     outdated: bool
-    """Whether an input has a newer version, while no work is known to have begun. A new run asks anew."""
+    """Whether an input has a newer version and no work is known to have started. A new run submits a new intent."""
     body: Any
-    """The intent as it was signed, decoded."""
+    """The decoded intent, as it was signed."""
     statement: NotRequired[AgentStatement]
-    """The SQL of an agent, if the intent has its digest and the requester's node gives it."""
+    """The agent's SQL, if the intent contains its digest and the requester's node provides it."""
     facts: NotRequired[list[RequestFact]]
-    """The facts that the web page shows above its buttons. `comity why` leaves them out."""
+    """The facts that the web UI shows to approvers. Omitted by `comity why`."""
     inputs: dict[str, IntentInput]
-    """By the id of its materialization record: each input."""
+    """The inputs, keyed by materialization record ID."""
     data_classes: dict[str, list[str]]
-    """By asset: the data classes of each output, under the policies in force."""
+    """The data classes of each output under the active policies, keyed by asset."""
     digest: str
-    """The digest of the intent's body. An approval names it as `shown`."""
+    """The digest of the intent's body. An approval refers to it in `shown`."""
     evidence: list[dict[str, Any]]
-    """The measurement of the process that does the work, with `tier`, `freshness` and `lines` as in the evaluation
-    trace."""
+    """The measurements of the process that runs the step, with `tier`, `freshness`, and `lines` as in the evaluation
+    trace.
+    """
     approvals: list[ApprovalSummary]
     """The approvals of the intent."""
     record: NotRequired[str]
-    """The signed record. `comity why` leaves it out."""
+    """The signed record. Omitted by `comity why`."""
 
 
 class DecisionSummary(TypedDict):
-    """A decision in a list."""
+    """A summary of a decision."""
 
     decision: str
-    """The id of the permit or refusal."""
+    """The ID of the permit or refusal."""
     kind: str
     """`permit` or `refusal`."""
     outcome: ModeForm
-    """`execute`, `restrict` or `refuse`."""
+    """`execute`, `restrict`, or `refuse`."""
     member: str
-    """The organization that asked."""
+    """The organization that submitted the request."""
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     t: int
-    """The time for which the members judged."""
+    """The time at which the members evaluated the intent."""
     expires: int
-    """Until when the work may begin; 0 for a refusal."""
+    """The deadline for starting the work, or 0 for a refusal."""
     assets: list[str]
-    """The assets that were asked for."""
+    """The requested assets."""
     slots: list[RequestedAsset]
     """The same assets with their partitions."""
     requester: str
-    """The person, agent or automation that asked."""
+    """The person, agent, or automation that submitted the request."""
     run: str
-    """The orchestrator's id of the run."""
+    """The orchestrator's run ID."""
     step: str
-    """The orchestrator's name of the step."""
+    """The step's name in the orchestrator."""
 
 
 class VoteOnClass(TypedDict):
-    """A member's vote on one asset of an intent."""
+    """A member's vote on one asset in an intent."""
 
     mode: str
-    """`execute`, `restrict`, `defer` or `refuse`."""
+    """`execute`, `restrict`, `defer`, or `refuse`."""
     weight: int
     """The weight of the intent in parts per million."""
     live: list[str]
-    """The members whose vote a permit needs, because they own an input."""
+    """The members whose votes are required because they own an input."""
     causes: list[VoteCause]
-    """Why the mode is less than `execute`."""
+    """Why the outcome is not `execute`."""
     needs: list[Term]
-    """Things that would help."""
+    """The unmet requirements."""
     obligations: list[Term]
-    """The conditions under which the asset may be made."""
+    """The obligations that the step must meet."""
 
 
 class CastVote(TypedDict):
     """A member's vote on an intent."""
 
     vote: str
-    """The id of the vote."""
+    """The ID of the vote."""
     member: str
     """The member that voted."""
     expires: int
-    """When the vote ends."""
+    """When the vote expires."""
     engine: str
-    """The id of the policy engine that judged."""
+    """The ID of the policy engine that evaluated the intent."""
     adverse: list[str]
-    """The ids of records that count against the intent."""
+    """The IDs of adverse records, such as revocations, that affect the intent."""
     classes: list[VoteOnClass]
-    """The vote on each asset, in the order of the intent."""
+    """The vote on each asset, in the same order as in the intent."""
 
 
 class PermitGovernance(TypedDict, total=False):
     """The terms of a permit for the data that it allows."""
 
     governance: list[dict[str, Any]]
-    """The governance state that each output will have. Only for a permit."""
+    """The governance state that each output will have. Present only for permits."""
 
 
 class DecisionDetails(DecisionSummary, PermitGovernance):
-    """One decision with every vote that carries it."""
+    """A decision and all of the votes that support it."""
 
     ask: str
-    """The id of the ask."""
+    """The ID of the vote request."""
     epoch: str
-    """The id of the configuration version in force."""
+    """The ID of the configuration version (epoch) that was active."""
     votes: list[CastVote]
     """The votes, by member."""
     votes_missing: list[str]
-    """The ids of votes that this node does not hold."""
+    """The IDs of votes that this node does not have."""
     outputs: list[PermittedPart]
-    """The outputs that may be made; empty for a refusal."""
+    """The permitted outputs. Empty for a refusal."""
     record: NotRequired[str]
-    """The signed record. `comity why` leaves it out."""
+    """The signed record. Omitted by `comity why`."""
 
 
 class MisbehaviourProof(TypedDict):
-    """A record that proves that a member contradicted itself."""
+    """A record proving that a member signed conflicting records."""
 
     id: str
-    """The id of the proof."""
+    """The ID of the proof."""
     rule: str
     """The rule that the member broke."""
     by: str
-    """The member that wrote the proof."""
+    """The member that published the proof."""
     at: int
     """When the proof was signed."""
 
@@ -454,13 +465,13 @@ class Misbehaviour(TypedDict):
     count: int
     """The number of proofs."""
     proofs: list[MisbehaviourProof]
-    """At most three of the proofs."""
+    """Up to three of the proofs."""
     two_histories: NotRequired[str]
-    """If a node of the member has provably signed two histories of its log, a sentence that says so."""
+    """An explanation, if there is proof that one of the member's nodes signed two conflicting histories of its log."""
 
 
 class PeerNode(TypedDict):
-    """A node of another member."""
+    """Another member's node."""
 
     node: str
     """The name of the node."""
@@ -471,80 +482,80 @@ class PeerNode(TypedDict):
 
 
 class MemberStatus(TypedDict):
-    """A member, as this node sees it."""
+    """A member, as seen by this node."""
 
     member: str
     """The member."""
     connected: bool
-    """Whether a node of the member is connected."""
+    """Whether any of the member's nodes is connected."""
     self: bool
     """Whether this is the node's own organization."""
     since: int
-    """Since when the member is connected or not; 0 if it was never connected since this node started."""
+    """When the member last connected or disconnected. 0 if it has not connected since this node started."""
     counted: bool
-    """Whether the member's votes count."""
+    """Whether the member's votes are counted."""
     misbehaviour: Misbehaviour
-    """The proofs that the member contradicted itself."""
+    """The proofs that the member signed conflicting records."""
     nodes: list[PeerNode]
     """The member's nodes that this node has seen."""
     versions: list[str]
-    """The versions of Comity that the member's nodes run. Empty if the nodes do not say it, as in early releases."""
+    """The Comity versions that the member's nodes run. Empty if the nodes do not report them, as in early releases."""
     problem: str
-    """Why the member is not connected, or what is wrong with the identity of its node, in a sentence; else empty."""
+    """Why the member is not connected, or what is wrong with its node's identity. Empty if there is no problem."""
     cure: str
-    """The command against the problem; empty if there is none."""
+    """The command that fixes the problem. Empty if there is none."""
     relay: NotRequired[str]
-    """The member through which this node reaches it; else empty. Nodes of earlier releases leave it out."""
+    """The member that relays the connection. Empty for a direct connection. Omitted by older nodes."""
     dials_out: NotRequired[bool]
-    """Whether this node knows no address at which it could dial the member. Earlier releases leave it out."""
+    """True if this node has no address at which it can connect to the member. Omitted by older nodes."""
 
 
 class WaitingBrief(TypedDict):
-    """An intent that waits, in short."""
+    """A short summary of a waiting intent."""
 
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     standing: IntentStanding
-    """The state of the intent."""
+    """The status of the intent."""
     at: int
     """When the intent was signed."""
     assets: list[str]
-    """The assets that would be made."""
+    """The assets that would be materialized."""
     needs: list[Term]
-    """Things that would help."""
+    """The unmet requirements."""
 
 
 class CoalitionOut(TypedDict):
-    """A coalition of the home in which the node decides nothing."""
+    """A coalition in the node directory that is unavailable, so the node cannot make decisions in it."""
 
     name: str
-    """Its name."""
+    """The coalition's name."""
     coalition: str
-    """Its id, as far as it is known."""
+    """The coalition's ID, if known."""
     problem: str
     """The reason."""
 
 
 class LogExtent(TypedDict):
-    """A signature over the beginning of a log."""
+    """A signature that covers a log up to a given size."""
 
     size: int
-    """The number of records that it covers; 0 if there is no signature."""
+    """The number of records that it covers. 0 if there is no signature."""
     at: int
-    """When it was made; 0 if there is no signature."""
+    """When it was signed, or 0 if there is no signature."""
 
 
 class WitnessStatus(LogExtent):
-    """A witness of this node's log, with its newest cosignature."""
+    """A witness of this node's log, with its latest cosignature."""
 
     witness: str
     """The name of the witness."""
     problem: str
-    """Why it does not cosign the remaining records; else empty."""
+    """Why the witness has not cosigned the remaining records. Empty if there is no problem."""
 
 
 class CosignedLog(LogExtent):
-    """A log of another node, with the newest checkpoint that this node has cosigned."""
+    """Another node's log, with the latest checkpoint that this node has cosigned."""
 
     node: str
     """The name of the node."""
@@ -553,49 +564,51 @@ class CosignedLog(LogExtent):
 
 
 class LogStatus(TypedDict):
-    """How far the node's log in one coalition is witnessed."""
+    """How much of the node's log in one coalition has been witnessed."""
 
     origin: str
     """The name of the log."""
     key: str
-    """The verifier key of its checkpoints. An outside witness registers it with the origin."""
+    """The key for verifying the log's checkpoints. An external witness registers it together with the origin."""
     size: int
-    """The number of its records."""
+    """The number of records in the log."""
     checkpoint: LogExtent | None
-    """Its newest checkpoint; null if there is none."""
+    """The log's latest checkpoint. Null if there is none."""
     witnessed: int
     """The number of records that at least one witness has cosigned."""
     unwitnessed_since: int
-    """Since when the other records have been in the log, by their own time; 0 if there are none."""
+    """The time at which the unwitnessed records begin, according to their timestamps. 0 if all records are witnessed.
+    """
     summary: str
-    """The same in words."""
+    """A human-readable summary."""
     set_back: bool
-    """Whether the node's disk was set back. The node then signs nothing until it has a new key."""
+    """Whether the node's disk was reverted to an earlier state. If so, the node signs nothing until it has a new key.
+    """
     witnesses: list[WitnessStatus]
-    """The present witnesses."""
+    """The current witnesses."""
     cosigned: list[CosignedLog]
-    """The logs of other members that this node witnesses."""
+    """The other members' logs that this node witnesses."""
 
 
 class NodeStatus(TypedDict):
-    """The state of a node."""
+    """The status of a node."""
 
     member: str
     """The node's organization."""
     node: str
     """The name of the node."""
     coalition: str
-    """The id of the coalition."""
+    """The ID of the coalition."""
     coalition_name: str
     """The name of the coalition."""
     epoch: int
-    """The number of the configuration version in force."""
+    """The number of the active configuration version (epoch)."""
     engine: str
-    """The id of the node's policy engine."""
+    """The ID of the node's policy engine."""
     engine_accepted: bool
     """Whether the epoch accepts this engine."""
     governance_complete: bool
-    """Whether the node holds every policy in force."""
+    """Whether the node has every active policy."""
     listens: list[str]
     """The addresses on which the node listens for peers."""
     started: int
@@ -603,39 +616,45 @@ class NodeStatus(TypedDict):
     now: int
     """The node's time."""
     votes: bool
-    """Whether the node votes. After a start it waits some seconds first."""
+    """Whether the node is voting. It waits a few seconds after starting before it votes."""
     members: list[MemberStatus]
     """The members of the coalition."""
     misbehaviour_of_others: dict[str, Misbehaviour]
-    """By former member: the proofs that it contradicted itself."""
+    """Proofs that former members signed conflicting records, keyed by member."""
     quorum: int
     """The number of votes that a decision needs."""
     reachable: int
-    """The number of members that are connected, with this one."""
+    """The number of connected members, including this one."""
     quorum_reachable: bool
     """Whether a decision is possible now."""
     undecidable: str
-    """Why no decision is possible even if enough nodes run, and what helps; empty if one is."""
+    """Why no decision is possible even if enough nodes are running, and how to fix it. Empty if there is no such
+    problem.
+    """
     cannot_meet: NotRequired[list[list[str]]]
-    """The pairs of members that cannot meet now, as far as this node can tell. Earlier releases leave it out."""
+    """The pairs of members that currently cannot reach each other, as far as this node can tell. Omitted by older
+    nodes.
+    """
     depends_on: NotRequired[str]
-    """The only member through which the others meet now; else empty. Earlier releases leave it out."""
+    """The member that all connections between the others currently depend on, if any. Omitted by older nodes."""
     meeting: NotRequired[list[str]]
-    """Both in sentences, with the reasons that `undecidable` does not give. Earlier releases leave it out."""
+    """Descriptions of `cannot_meet` and `depends_on`, with any reasons not given in `undecidable`. Omitted by older
+    nodes.
+    """
     coalitions_out: list[CoalitionOut]
-    """The other coalitions of the home in which this node decides nothing, unless the organization has chosen that."""
+    """The node's other coalitions that are unavailable, excluding those that your organization chose to leave."""
     faults_tolerated: int
-    """The number of members that may lie or be offline."""
+    """The number of members that can be dishonest or offline without affecting decisions."""
     tolerance: str
-    """The same as a sentence."""
+    """A human-readable description of the fault tolerance."""
     intents: dict[str, int]
-    """By standing: the number of the node's own intents."""
+    """The number of this node's own intents, keyed by status."""
     waiting: list[WaitingBrief]
-    """The five newest own intents that wait."""
+    """Your organization's five most recent waiting intents."""
     problems: NotRequired[list[HealthProblem]]
-    """The node's health in this coalition; empty if it is healthy. Nodes of earlier releases leave it out."""
+    """The node's health problems in this coalition. Empty if it is healthy. Omitted by older nodes."""
     log: NotRequired[LogStatus | None]
-    """The node's log; null if its key has none in this coalition. Nodes of earlier releases leave it out."""
+    """The node's log, or null if the node's key has no log in this coalition. Omitted by older nodes."""
 
 
 class CoalitionStatuses(TypedDict):

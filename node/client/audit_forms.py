@@ -17,33 +17,33 @@ FETCH_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class FetchForm:
-    """Records that the node is to fetch from other members, with all that they depend on."""
+    """The records to fetch from other members, together with their dependencies."""
 
     ids: Annotated[list[str], msgspec.Meta(max_length=FETCHED_MAX)]
-    """In hex."""
+    """The record IDs, in hex."""
 
 
 class Fetched(TypedDict):
     """The result of fetching records."""
 
     missing: int
-    """The number of records that no member in reach has."""
+    """The number of records that no reachable member has."""
 
 
 class Checkpointed(TypedDict):
-    """The result of asking the witnesses."""
+    """The result of requesting cosignatures from the witnesses."""
 
     cosigned: list[str]
-    """The witnesses that have just cosigned the newest checkpoint."""
+    """The witnesses that have just cosigned the latest checkpoint."""
     problems: dict[str, str]
-    """By witness, why it has not cosigned the newest checkpoint."""
+    """Why each remaining witness did not cosign the latest checkpoint, keyed by witness."""
 
 
 class MissingIntent(TypedDict):
-    """An intent on which a member has voted, and that this node does not hold."""
+    """An intent that a member voted on but that this node does not have."""
 
     intent: str
-    """Its id."""
+    """The intent's ID."""
     member: str
     """The organization that signed it."""
     at: int
@@ -51,20 +51,20 @@ class MissingIntent(TypedDict):
     purpose: str
     """The purpose that it states."""
     assets: list[str]
-    """The first five assets that it is to make."""
+    """The first five assets that it would materialize."""
 
 
 class VotesChecked(TypedDict):
-    """Some votes of another member, compared with the intents that this node holds."""
+    """A page of another member's votes, compared with the intents on this node."""
 
     votes: int
-    """How many were compared."""
+    """The number of votes compared."""
     missing: list[MissingIntent]
-    """The intents that are not held."""
+    """The intents that this node does not have."""
     next: str
-    """The value of `place` for the votes before these; empty at the end."""
+    """The value to pass as `place` to get earlier votes. Empty on the last page."""
     problem: str
-    """Why the member's answer is missing or incomplete; otherwise empty."""
+    """Why the member's response is missing or incomplete. Empty if there is no problem."""
 
 
 class AuditClient(DerivedClient):

@@ -16,25 +16,27 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class CodeForm:
-    """The code of a checkout, or the code that an intent names."""
+    """The code in a checkout, or the code that an intent refers to."""
 
     sources: SourcesForm = field(default_factory=SourcesForm)
-    """The name of an asset may be followed by the pattern that found it and a number, each after a space."""
+    """An asset name can be followed by the pattern that matched it and a number, separated by spaces."""
     intent: str = ""
     credential: str = ""
-    """The credential of somebody who is about to sign."""
+    """The credential of the person who is about to sign."""
     claim: Literal["reviewed", "authored"] = "reviewed"
 
 
 class CodeStatement(TypedDict):
-    """A signed statement that somebody wrote or reviewed some code."""
+    """A signed statement that someone wrote or reviewed code."""
 
     record: str
     claim: str
     member: str
     by: str
     kind: str
-    """`person`, `agent` or `automation`. A review by automation is the word of CI on what its forge recorded."""
+    """`person`, `agent`, or `automation`. A review by automation is CI's report of a review recorded on its Git hosting
+    service.
+    """
     classes: list[str]
     key: str
     credential: str
@@ -44,18 +46,18 @@ class CodeStatement(TypedDict):
     digests: list[str]
     revision: str
     state: StatementState
-    """`counts`, `ended`, `withdrawn` or `does not count`."""
+    """`counts` (valid), `ended` (expired), `withdrawn`, or `does not count` (invalid)."""
     why: str
 
 
 class CodeChanges(TypedDict):
-    """The paths in which newer code differs from older code."""
+    """The files that differ between two versions of the code."""
 
     changed: list[str]
     added: list[str]
     removed: list[str]
     more: int
-    """The number of further paths that differ."""
+    """The number of additional changed files."""
 
 
 class AssetCode(TypedDict):
@@ -63,27 +65,27 @@ class AssetCode(TypedDict):
 
     asset: str
     digest: str
-    """Empty if the step has named no code."""
+    """Empty if the step did not report its code."""
     authors: list[str]
     by_agent: bool
     reviewers: list[str]
-    """The persons whose review counts now."""
+    """The people whose reviews are currently valid."""
     statements: list[CodeStatement]
     earlier: CodeStatement | None
-    """The last review of other code of the asset."""
+    """The most recent review of a different version of the asset's code."""
     changes: CodeChanges | None
-    """The changes since `earlier`, if this node has the lists of files."""
+    """The changes since `earlier`, if this node has the file lists."""
     said: str
 
 
 class CodeLook(AssetCode):
-    """The code of one asset, for somebody who may sign a statement about it."""
+    """An asset's code, as shown to someone who can sign a statement about it."""
 
     files: list[str] | None
     is_decided_here: bool
     is_awaited: bool
-    """Whether a request waits for a review of this code."""
+    """Whether a request is waiting for a review of this code."""
     problem: str
-    """The reason why a statement under the credential would not count."""
+    """Why a statement signed with the credential would not be valid."""
     note: str
-    """Says so if requests for the asset wait with other code."""
+    """A notice if pending requests for the asset use different code."""

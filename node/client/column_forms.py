@@ -38,15 +38,15 @@ _TYPE_WORDS: Final[dict[ShapeType, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class ColumnCopy:
-    """A column of an output, by the whole asset id, that has values of the column `source` of an input."""
+    """An output column that contains values from the input column `source`. The asset ID is fully qualified."""
 
     asset: str
     column: str
     source: str
     classes: list[str]
-    """The classes of the source that the column lacks."""
+    """The source column's classes that the output column does not have."""
     is_whole: bool = True
-    """False if the column has only some values of the source, among other values."""
+    """False if the column contains only some of the source's values, mixed with other values."""
 
     def in_words(self) -> str:
         return f"`{self.column}` contains {'the' if self.is_whole else 'some'} values from `{self.source}`"
@@ -54,18 +54,20 @@ class ColumnCopy:
 
 @dataclass(frozen=True, slots=True)
 class ComparedClass:
-    """A class that a copy of an input's column would get in one output, by the rules of one coalition."""
+    """A class that a copy of an input column would inherit in one output, under one coalition's rules."""
 
     column_class: str
     read: dict[str, list[str]]
-    """By the whole id of an input: the keys of its columns that have the class, in hex."""
+    """The hex keys of the input columns that have the class, keyed by fully qualified asset ID."""
     settled: list[str]
-    """The keys of the output's columns that have the class already, or that a policy calls plain."""
+    """The keys of the output columns that already have the class, or that a policy lists as plain."""
     upgrade: str = ""
-    """If the coalition's edition knows no copies: how to upgrade it. The step then only warns."""
+    """How to upgrade the coalition, if its protocol edition does not support copy detection. The step then only warns.
+    """
     plain: list[str] = field(default_factory=list[str])
-    """The keys of the columns that a policy exempts from a replacement. It lists masked columns as plain, too, so the
-    step warns."""
+    """The keys of the columns that a policy exempts from masking. A policy also lists masked columns as plain, so the
+    step warns.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +75,11 @@ class ComparedColumns:
     """The columns whose values a permitted step compares with its outputs."""
 
     classes: dict[str, list[ComparedClass]] = field(default_factory=dict[str, list[ComparedClass]])
-    """By the whole id of an output."""
+    """The classes, keyed by the output's fully qualified asset ID."""
     is_in_inputs: bool = False
-    """Whether an input that has a record may have one of these columns."""
+    """Whether an input with a materialization record may contain one of these columns."""
     earlier: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
-    """The copies that recent runs have found in the outputs. A small table cannot show them."""
+    """The copies that recent runs detected in the outputs. They cannot be detected in a small table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,21 +92,21 @@ class ContactColumns:
 
 @dataclass(frozen=True, slots=True)
 class ColumnShape:
-    """The type of a column, and counts from a sample of its rows."""
+    """A column's type, and statistics from a sample of its rows."""
 
     name: str
     type: ShapeType
     rows: int
-    """The values in the sample that are not missing."""
+    """The number of non-null values in the sample."""
     distinct: int
     digits: int = 0
-    """For whole numbers: the digits of the median, without its sign."""
+    """For integers, the number of digits in the median, ignoring the sign."""
     years: int = 0
-    """For times: the years between the earliest tenth and the latest tenth. Dates of birth span decades."""
+    """For dates and times, the number of years between the 10th and 90th percentiles. Dates of birth span decades."""
     contact: str = ""
-    """The `ContactKind` that the sample has, if any."""
+    """The `ContactKind` found in the sample, if any."""
     resembles: str = ""
-    """For text with few different values: what these look like, such as "postal addresses". It is only a guess."""
+    """For text with few distinct values, a guess at what they represent, such as "postal addresses"."""
 
     def in_words(self) -> str:
         """Such as "text, nearly all distinct"."""

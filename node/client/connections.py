@@ -198,7 +198,7 @@ class _TlsConnection(http.client.HTTPSConnection):
 
 @dataclass(frozen=True, slots=True)
 class WorkerAccess:
-    """The access of a worker to a node: the values of `COMITY_NODE`, `COMITY_TOKEN` and `COMITY_CA`."""
+    """A worker's connection settings: the values of `COMITY_NODE`, `COMITY_TOKEN`, and `COMITY_CA`."""
 
     node: str
     token: str = field(repr=False)

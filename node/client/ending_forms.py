@@ -31,34 +31,36 @@ FREE_BYTES_WARN: Final = 1_024 * 1_048_576
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """Something that ends or has ended, that nobody has revoked, and that has no successor."""
+    """An item that will expire or has expired, and that has not been revoked or renewed."""
 
     id: str
-    """The id of its record, or a digest of its name and end."""
+    """The ID of its record, or a digest of its name and expiration time."""
     kind: EndingKind
-    """Its kind."""
+    """The kind of item."""
     name: str
-    """Its subject, worker, table, data class or assets."""
+    """The subject, worker, table, data class, or assets that it applies to."""
     what: str
-    """A phrase for people, such as "the credential of officer/1"."""
+    """A human-readable description of the item."""
     member: str
     """The organization that can renew it."""
     began: int
-    """When it began."""
+    """When it became valid."""
     ends: int
-    """When it ends, or has ended."""
+    """When it expires or expired."""
     coalition: str = ""
-    """The id of its coalition; empty for a worker's token."""
+    """The ID of its coalition. Empty for a worker's token."""
     record: str = ""
-    """Its signed record in base64, if it has one. Only the list of all endings has it."""
+    """Its signed record in base64, if it has one. Included only in the full list of expiring items."""
     needs_key: Literal["organization", "holder", ""] = ""
-    """The key that signs its successor: the organization's, or that of a delegator, reviewer or approver."""
+    """The key needed to renew it: the organization's key, or the key of a delegator, reviewer, or approver."""
     is_default: bool = False
-    """Whether `comity renew` renews it without being told."""
+    """Whether `comity renew` renews it by default."""
     is_noticed: bool = True
-    """False if somebody lets it end, or if it is for code that has been replaced. Only steps that need it warn."""
+    """False if its warnings were silenced or it applies to code that has been replaced. Only steps that need it then
+    warn.
+    """
     obstacle: str = ""
-    """Why `comity renew` cannot renew it, and what helps instead."""
+    """Why `comity renew` cannot renew it, and what to do instead."""
 
     @property
     def is_made_to_end(self) -> bool:
@@ -71,15 +73,15 @@ class Ending:
 
 
 class HealthProblem(TypedDict):
-    """A problem that a running node sees."""
+    """A problem detected by a running node."""
 
     check: str
-    """The check of `comity node doctor` that it belongs to."""
+    """The `comity node doctor` check that it belongs to."""
     verdict: Literal["warning", "wrong"]
-    """`wrong` if steps fail because of it."""
+    """`wrong` if the problem causes steps to fail."""
     about: str
-    """The member, subject or name that it is about; may be empty."""
+    """The affected member, subject, or name. May be empty."""
     sentence: str
-    """The problem, for people."""
+    """A human-readable description of the problem."""
     command: str
-    """A command that helps; may be empty."""
+    """A command that helps resolve the problem. May be empty."""

@@ -23,11 +23,12 @@ class ContextForm:
     code: str
     code_files: int
     lock: str = ""
-    """The digest of the project's lock file; empty if it has none."""
+    """The digest of the project's lock file. Empty if it has none."""
     image: str = ""
-    """The digest of the container image, by the operator's word; empty if none is named."""
+    """The container image digest, as claimed by the operator. Empty if no image is specified."""
     device: Literal["", "tpm2", "snp", "snp_vtpm", "tdx", "nitro"] = ""
-    """The kind of evidence that the step will send to `/v1/evidence`. The first ask waits for it, at most 30 s."""
+    """The kind of evidence that the step will send to `/v1/evidence`. The first vote request waits up to 30 s for it.
+    """
 
     def measurement(self, sources: Iterable[bytes] = (), *, with_lock: bool = True) -> ContextMeasurement:
         """The measurement as a record has it, with the digests of the sources of the outputs.
@@ -52,18 +53,18 @@ class ContextForm:
 
 @dataclass(frozen=True, slots=True)
 class ChallengesForm:
-    """Asks for the challenges that the evidence of a step has to answer."""
+    """A request for the challenges that a step's evidence must respond to."""
 
     intent: str
     certificate: bytes = b""
-    """The endorsement certificate of a TPM, in DER. With it, each challenge has a secret for that TPM."""
+    """A TPM's endorsement certificate, in DER. If provided, each challenge includes a secret for that TPM."""
     key: bytes = b""
     """The attestation key of that TPM, as `TPMT_PUBLIC`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Challenged:
-    """The parts of the binding that a context cannot know by itself, for one coalition that decides on a step."""
+    """The inputs to the evidence binding that the process cannot determine itself, for one of the step's coalitions."""
 
     intent: str
     node_key: str
@@ -71,7 +72,7 @@ class Challenged:
     wrapped: list[bytes] = field(default_factory=list[bytes])
     """The secrets for a TPM."""
     sources: list[str] = field(default_factory=list[str])
-    """The digests of the sources that the intent names. The context binds those that it has measured itself."""
+    """The digests of the sources listed in the intent. The process binds the ones that it measured itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,36 +83,36 @@ class EvidenceForm:
     context: ContextForm
     challenges: list[str] = field(default_factory=list[str])
     context_key: bytes = b""
-    """The Ed25519 key with which the context signs its outputs."""
+    """The Ed25519 key that the attested process uses to sign its outputs."""
     quoted: bytes = b""
-    """The encoded evidence of the device; empty for a software measurement."""
+    """The encoded hardware evidence. Empty for a software measurement."""
     sources: list[str] = field(default_factory=list[str])
-    """The digests of the sources that the binding has."""
+    """The digests of the sources included in the binding."""
 
 
 @dataclass(frozen=True, slots=True)
 class EvidenceAnswer:
-    """The id of the attestation that the node has signed."""
+    """The ID of the attestation that the node has signed."""
 
     attestation: str
 
 
 class EvidenceCheck(TypedDict):
-    """The result of checking the evidence of a TPM or a confidential machine."""
+    """The result of checking evidence from a TPM or a confidential VM."""
 
     kind: str
-    """`tpm2`, `snp`, `snp_vtpm`, `tdx` or `nitro`."""
+    """`tpm2`, `snp`, `snp_vtpm`, `tdx`, or `nitro`."""
     at: int
-    """The time at which the evidence was judged."""
+    """The time at which the evidence was evaluated."""
     tier: int
-    """The highest tier that the evidence can give."""
+    """The highest tier that the evidence supports."""
     lines: list[dict[str, Any]]
-    """Each check, with `check`, `tier`, `text` and `deciding`. At tier 3 no line is deciding."""
+    """The checks, each with `check`, `tier`, `text`, and `deciding`. At tier 3, no check is marked as deciding."""
     platform: str
-    """The digest of the boot registers, as reference values name it. Empty at tier 0."""
+    """The digest of the boot registers, as used in reference values. Empty at tier 0."""
     firmware: str
     """The version of the firmware. Empty at tier 0, and for `tdx` and `nitro`."""
     boot: dict[str, str]
     """The boot registers by name. Empty at tier 0."""
     hint: str
-    """Advice to add `--at`, if the time may have decided."""
+    """A suggestion to use `--at`, if the result may depend on the evaluation time."""

@@ -28,29 +28,31 @@ ALL_WITHHELD_FIX: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ExportTerms:
-    """The terms of a permitted output that leaves the organization."""
+    """The terms for a permitted output that is exported from the organization."""
 
     kind: ExportKind
     personal: dict[str, str] = field(default_factory=dict[str, str])
-    """The listed columns that stop the step because they are personal, each with the asset that gave the class."""
+    """The allowlisted columns that block the step because they are personal, each with the asset that its class came
+    from.
+    """
     unsearched: list[str] = field(default_factory=list[str])
-    """The columns whose values are not searched: those of `keep_personal` and `plain`."""
+    """The columns whose values are not scanned, which are those in `keep_personal` and `plain`."""
     is_whole: bool = False
-    """Whether no rule withholds a listed column, or a class of the inputs."""
+    """True if no rule withholds an allowlisted column or a class in the inputs."""
     is_unseen: bool = False
-    """False in every answer. The step sets it for a result that it sends without Comity seeing it."""
+    """Always false in responses. The step sets it for a result that it sends without Comity inspecting it."""
     withhold: list[str] = field(default_factory=list[str], compare=False)
-    """The columns that somebody has decided not to keep."""
+    """The columns that were explicitly marked as withheld."""
     noted: list[str] = field(default_factory=list[str], compare=False)
-    """The columns whose shape the node knows from enough rows."""
+    """The columns that the node has already profiled from enough rows."""
     review: str = field(default=REVIEW, compare=False)
-    """The command that lists the columns in the coalition of these terms."""
+    """The command for reviewing the columns in the coalition that set these terms."""
     decided: dict[str, list[str]] = field(default_factory=dict[str, list[str]], compare=False)
-    """By the command that lists columns in a coalition: the columns that its list has."""
+    """The columns listed in each coalition's policy, keyed by that coalition's review command."""
     shared_in: list[str] = field(default_factory=list[str], compare=False)
-    """The coalitions with partners whose rules have a `keep` for it, as words of a command."""
+    """The multi-member coalitions whose policies have a `keep` list for the asset, formatted as command arguments."""
     harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
-    """Empty in every answer. The step reads these values from its project's policy."""
+    """Always empty in responses. The step reads these values from its project's policy."""
 
     @property
     def has_list(self) -> bool:
@@ -71,22 +73,22 @@ class ExportTerms:
 
 @dataclass(frozen=True, slots=True)
 class ReturnedColumns:
-    """The columns that a step has returned for an output, before Comity took any out."""
+    """The columns that a step returned for an output, before Comity removed any."""
 
     asset: str
     columns: list[str]
     shapes: list[ColumnShape] = field(default_factory=list[ColumnShape])
-    """The shapes that the step has measured. The node keeps earlier ones for the other columns."""
+    """The column profiles that the step measured. The node retains earlier profiles for the other columns."""
     inputs: list[str] = field(default_factory=list[str])
-    """The assets that it is made from."""
+    """The assets that the output is derived from."""
     sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """By column: the columns of the inputs that its definition or its SQL names."""
+    """The input columns referenced by each column's definition or SQL, keyed by column."""
     personal: list[str] = field(default_factory=list[str])
-    """The kept columns for which the step has stopped, because they are personal."""
+    """The allowlisted columns that blocked the step because they are personal."""
     sign: str = ""
-    """Why the asset seems to leave the organization."""
+    """Why the asset looks like an export."""
     own_writes: list[str] = field(default_factory=list[str])
-    """The calls by which its code seems to write or upload data itself, such as `to_csv in definitions.py:14`."""
+    """Calls in the step's code that appear to write or upload data directly, such as `to_csv in definitions.py:14`."""
     is_unseen: bool = False
     """Whether the step returned no table."""
     reader: Reader = "unknown"
@@ -111,29 +113,29 @@ ColumnState: TypeAlias = Literal["kept", "kept_personal", "replaced", "withheld"
 
 @dataclass(frozen=True, slots=True)
 class ExportColumn:
-    """A column that an export has returned, or that its entry names, under the policy in force."""
+    """A column that an export returned or that its entry lists, under the active policy."""
 
     name: str
     state: ColumnState
-    """`undecided`: no line names it, or it is kept although it is personal."""
+    """`undecided` if the entry does not list the column, or if the column is kept even though it is personal."""
     shape: ColumnShape | None = None
     is_personal: bool = False
     sources: list[str] = field(default_factory=list[str])
-    """The columns of inputs that it is made from, each as `asset.column` if the asset is known."""
+    """The input columns that it is derived from, as `asset.column` if the asset is known."""
     has_stopped: bool = False
-    """Whether the last run has stopped for it. Its shape may be older than that run."""
+    """Whether this column blocked the last run. Its profile may be older than that run."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExportState:
-    """An own asset that leaves the organization or seems to, with its columns."""
+    """One of your organization's assets that is or looks like an export, with its columns."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     kind: ExportKind
     columns: list[ExportColumn]
     noted_at: int = 0
-    """When a step last noted its columns; 0 if none has."""
+    """When a step last reported its columns, or 0 if none has."""
     sign: str = ""
     own_writes: list[str] = field(default_factory=list[str])
     is_unseen: bool = False
@@ -154,14 +156,15 @@ class ExportState:
 
 @dataclass(frozen=True, slots=True)
 class Exports:
-    """The exports of this organization in one coalition."""
+    """Your organization's exports in one coalition."""
 
     exports: list[ExportState]
     unread: dict[str, list[str]]
-    """By whole id: assets that are no exports and that no governed step reads, with their personal columns."""
+    """The personal columns of assets that are not exports and that no governed step reads, keyed by asset ID."""
     review: str = REVIEW
-    """The command that decides on them."""
+    """The command for reviewing the exports."""
     unclassified: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """By whole id: the personal columns of unread assets that match only `internal` wildcards of a closed policy."""
+    """The personal columns of unread assets that match only `internal` wildcards in a closed policy, keyed by asset ID.
+    """
     inactive: list[str] = field(default_factory=list[str])
     """The IDs of assets omitted from `exports` because they are retired, or have not run since losing their entry."""

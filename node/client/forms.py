@@ -38,9 +38,9 @@ SOURCE_FILES_MAX: Final = 20_000
 
 @dataclass(frozen=True, slots=True)
 class ColumnNoteForm:
-    """The classes that a definition adds to a column, and the columns of inputs that the column is made from.
+    """The classes that a definition assigns to a column, and the input columns that it is derived from.
 
-    The source `*` stands for all columns of the inputs.
+    The source `*` stands for all input columns.
     """
 
     name: str
@@ -50,7 +50,7 @@ class ColumnNoteForm:
 
 @dataclass(frozen=True, slots=True)
 class DatasetForm:
-    """The place of a version by OpenLineage's naming rules, such as `postgres://db:5432` and `shop.public.orders`."""
+    """A version's location in OpenLineage naming, such as `postgres://db:5432` and `shop.public.orders`."""
 
     namespace: str
     name: str
@@ -67,14 +67,14 @@ class TableReadForm:
 
 @dataclass(frozen=True, slots=True)
 class TableReadAnswer:
-    """The governed assets in the table, if the step declares none of them."""
+    """The governed assets stored in the table, if the step declares none of them."""
 
     undeclared: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class FailureForm:
-    """The work of a run under an intent has failed. `codes` are the causes, if the bridge has stopped the work."""
+    """A report that a run failed under an intent. `codes` lists the causes if Comity stopped the step."""
 
     intent: str
     run: str
@@ -83,14 +83,14 @@ class FailureForm:
 
 @dataclass(frozen=True, slots=True)
 class FailureAnswer:
-    """The number of starts that the node will report as failed. It is 0 if the node sends no events."""
+    """The number of started outputs that the node will report as failed, or 0 if it does not send events."""
 
     starts: int
 
 
 @dataclass(frozen=True, slots=True)
 class ClassedKeys:
-    """The columns that have one class, by their keys in hex: those of the inputs, and those of the output."""
+    """The hex keys of the input and output columns that have a given class."""
 
     column_class: str
     read: str
@@ -99,10 +99,9 @@ class ClassedKeys:
 
 @dataclass(frozen=True, slots=True)
 class OutputForm:
-    """One output that a step wants to make. `asset` is the id without the writer's domain, such as `released`.
+    """An output that a step wants to write. `asset` is the ID without the member's domain, such as `released`.
 
-    `columns` are the declared columns. If the definition declares none, this is None, and the columns of the policy
-    count.
+    `columns` lists the declared columns. If the definition declares none, it is None and the policy's columns are used.
     """
 
     asset: str
@@ -111,31 +110,34 @@ class OutputForm:
     media_type: str = ""
     reversible: bool = False
     isolates: bool = False
-    """Whether the store can keep the result apart, where no reader of the asset sees it."""
+    """Whether the store can isolate the result so that the asset's readers do not see it."""
     samples: bool = True
-    """Whether the output has rows, so that a sample can be kept. This only matters together with `isolates`."""
+    """Whether the output has rows and can therefore be sampled. Relevant only together with `isolates`."""
     external_effect: bool = False
-    """Whether the work has an external effect that nothing can undo, even if its result is kept apart."""
+    """Whether the step has an irreversible external effect, even if its result is isolated."""
     reads: list[str] | None = None
-    """The assets that this output is made from: inputs of the step, and other outputs of it that are made first. None:
-    all inputs."""
+    """The assets that this output is derived from, which can be inputs or earlier outputs of the step. None means all
+    inputs.
+    """
     column_notes: list[ColumnNoteForm] = field(default_factory=list[ColumnNoteForm])
     keeps_rows: bool = False
-    """Whether rows of earlier versions may stay in the table. Its columns then keep their classes."""
+    """Whether rows from earlier versions may remain in the table. If so, its columns keep their classes."""
     is_unseen: bool = False
-    """Whether nobody will compare the output with `columns`. It then also has the classed columns of its inputs."""
+    """True if the output will not be checked against `columns`. It is then assumed to contain its inputs' classified
+    columns too.
+    """
     sign: str = ""
-    """Why the asset seems to leave the organization, by more than its name. A closed policy then needs its entry."""
+    """Why the asset looks like an export, apart from its name. A closed policy then requires an entry for it."""
     has_reader: bool | None = None
     """Whether another asset in the step's code location reads the output. None if the step has no asset graph."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputForm:
-    """An input that a step will read. A partner's asset has its whole id: `clinic-north.example/released`.
+    """An input that a step will read. Use the full ID for a partner's asset: `clinic-north.example/released`.
 
-    `sidecar` is the file beside the input's bytes, in base64. With it the node knows the lineage even if the writer
-    is offline.
+    `sidecar` is the base64-encoded sidecar file stored next to the input. It lets the node verify the lineage even if
+    the writer is offline.
     """
 
     asset: str
@@ -145,12 +147,12 @@ class InputForm:
 
 @dataclass(frozen=True, slots=True)
 class SourcesForm:
-    """The code that makes each output, as reviews name it (docs/spec/reviews.md)."""
+    """The code that produces each output, as identified in code reviews (docs/spec/reviews.md)."""
 
     lists: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
-    """Lists of files: the digest of each file's content, by its path."""
+    """File lists, each mapping a path to the digest of the file's content."""
     assets: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
-    """For each asset, named as in its output, the positions of its lists."""
+    """The indexes in `lists` for each asset, keyed by the asset name used in its output."""
 
     def digests(self, assets: Iterable[str]) -> dict[str, bytes]:
         """The digests of the sources of some assets. Assets without lists are left out.
@@ -184,23 +186,23 @@ class SourcesForm:
 
 @dataclass(frozen=True, slots=True)
 class PolicyTexts:
-    """A policy as a step's project has it. The node compares it with the policies in force, and keeps no record."""
+    """A policy from a step's project. The node compares it with the active policies and does not record it."""
 
     path: str
-    """The policy's file, relative to the project."""
+    """The path of the policy file, relative to the project."""
     files: dict[str, str]
-    """By path: the texts of that file and of the files that it names. Unreadable files are left out."""
+    """The contents of that file and the files it references, keyed by path. Unreadable files are omitted."""
     coalition: str = ""
-    """`NAME` for `comity/NAME/policy.toml`; otherwise empty."""
+    """`NAME` for `comity/NAME/policy.toml`. Otherwise empty."""
     changed_at: int = 0
-    """When one of the files was last changed."""
+    """When any of the files was last modified."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepForm:
-    """The intent of a step, as the bridge submits it.
+    """A step's intent, as submitted by the pipeline integration.
 
-    The node adds slots, the records of inputs, credentials and its signature.
+    The node adds the output generations, the input records, the credentials, and its signature.
     """
 
     orchestrator: str
@@ -212,38 +214,40 @@ class StepForm:
     outputs: list[OutputForm]
     inputs: list[InputForm] = field(default_factory=list[InputForm])
     checks: list[str] = field(default_factory=list[str])
-    """The asset checks of the step, each as `asset:check`. A step that only has checks has no outputs."""
+    """The step's asset checks, each as `asset:check`. A step that only runs checks has no outputs."""
     location: str = ""
     revision: str = ""
     purpose: str = ""
-    """The purpose. If it is empty, the node uses the purpose in its settings."""
+    """The purpose. If empty, the node uses the purpose from its settings."""
     credential: str = ""
-    """The id of the credential to act under, or a preview, such as `preview/pr-12`, whose credential the node takes. If
-    it is empty, the node uses its `automation` credential."""
+    """The ID of the credential to use, or a preview such as `preview/pr-12` to use that preview's credential. If empty,
+    the node uses its `automation` credential.
+    """
     ticket: str = ""
-    """A launch ticket in base64, signed by the credential's own key. Automation needs none."""
+    """A base64-encoded launch ticket, signed with the credential's key. Not required for automation."""
     context: ContextForm | None = None
     wait_s: float = 0.0
-    """How many seconds the answer may wait for a decision, at most 600."""
+    """The maximum number of seconds to wait for a decision, up to 600."""
     continues: str = ""
-    """The run that this run replaces. The intents remain those of the other run."""
+    """The run that this run replaces. The intents still belong to that earlier run."""
     resumes: list[str] = field(default_factory=list[str])
-    """Finished runs that this run executes again. It goes on under their permits if they have begun to use them."""
+    """Finished runs that this run re-executes. It continues under any of their permits that they had started to use."""
     configuration: str = ""
-    """The digest of the run's parameters; empty if it has none."""
+    """The digest of the run's parameters. Empty if it has none."""
     goes_on: list[str] = field(default_factory=list[str])
-    """Runs in which earlier steps have begun the same work, as in a graph of several steps, and whose results this
-    step uses. If nothing came of their intent yet, it is the answer, whichever versions the inputs have now."""
+    """Runs in which earlier steps started the same work, as in a multi-step graph, and whose results this step uses. If
+    their intent has no result yet, it is returned regardless of the inputs' current versions.
+    """
     going: list[str] = field(default_factory=list[str])
-    """Other runs that were launched and have not ended. They keep their permits."""
+    """Other runs that were launched and are still in progress. They keep their permits."""
     together: bool = False
-    """Whether the step makes all outputs or none. If something is missing for one output, the others wait with it."""
+    """Whether the step writes either all outputs or none. If so, all outputs wait when one has an unmet requirement."""
     sources: SourcesForm | None = None
-    """The code of the outputs. Without it, no review counts for them."""
+    """The code for the outputs. If omitted, no code review applies to them."""
     follows: str = ""
-    """The intent under which the step has worked and found `column_copies`. The new intent names the same inputs."""
+    """The intent under which the step ran and detected `column_copies`. The new intent uses the same inputs."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
-    """The columns of outputs in which the step has seen values of classed input columns."""
+    """The output columns in which the step detected values from classified input columns."""
     policies: list[PolicyTexts] = field(default_factory=list[PolicyTexts])
     """The policies in the step's project."""
 
@@ -253,29 +257,34 @@ class PermittedOutput:
     """The part of one output that a permit allows."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
     mode: ModeForm
     columns: list[str]
-    """The columns that may be written, in declared order; empty if the output is not a table."""
+    """The columns that may be written, in declared order. Empty if the output is not a table."""
     all_columns: bool
     obligations: list[TermForm] = field(default_factory=list[TermForm])
     withheld_keys: str = ""
-    """If the output declares no columns: the keys of the classed columns that it must not have, in hex."""
+    """If the output declares no columns, the hex keys of the classified columns that it must not contain."""
     values: PermitValues | None = field(default=None, compare=False, repr=False)
-    """Null in every answer. The bridge asks for them before the work, if an obligation needs a key or a list."""
+    """Always null in responses. The step requests these values before it runs if an obligation needs a key or a list.
+    """
     classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys], compare=False)
-    """The classes that a column of the output could lose under another name."""
+    """The classes that an output column could lose by being renamed."""
     ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
-    """The classed columns of the inputs and of the policy that `columns` lacks, with a class. A name may be empty."""
+    """The classified columns from the inputs and the policy that are not in `columns`, each with a class. A name may be
+    empty.
+    """
     unbound: bool = field(default=False, compare=False)
-    """Whether the policy's entry of the asset has `unbound = true`, so that a large table may go without a digest."""
+    """Whether the asset's policy entry has `unbound = true`, which allows a large table to be recorded without a
+    digest.
+    """
     copied: list[str] = field(default_factory=list[str], compare=False)
-    """The columns of inputs that the output has under another name."""
+    """The input columns that appear in the output under a different name."""
     exempt: list[str] = field(default_factory=list[str], compare=False)
-    """The columns that it may have although `withheld_keys` match them."""
+    """The columns that the output may contain even though they match `withheld_keys`."""
     export: ExportTerms | None = None
-    """The further terms of an output that leaves the organization."""
+    """Additional terms for an output that is exported from the organization."""
 
     @property
     def has_list(self) -> bool:
@@ -303,7 +312,7 @@ class PermittedOutput:
 
 @dataclass(frozen=True, slots=True)
 class SlotForm:
-    """One partition of an asset, by the whole asset id. `partition` is empty if the asset has none."""
+    """One partition of an asset, identified by its full ID. `partition` is empty for an unpartitioned asset."""
 
     asset: str
     partition: str = ""
@@ -316,7 +325,7 @@ missing."""
 
 @dataclass(frozen=True, slots=True)
 class WayTried:
-    """One way of doing the work, and what this node foresaw of it."""
+    """An execution mode and the outcome that this node predicted for it."""
 
     way: Way
     outcome: WayOutcome
@@ -327,17 +336,17 @@ class WayTried:
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """An output that is not permitted, and the reasons that members gave."""
+    """An output that was not permitted, with the members' reasons."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     causes: list[TermForm] = field(default_factory=list[TermForm])
     needs: list[TermForm] = field(default_factory=list[TermForm])
 
 
 @dataclass(frozen=True, slots=True)
 class StepAnswer:
-    """The state of a step's intent."""
+    """The status of a step's intent."""
 
     intent: str
     outcome: StepOutcome
@@ -347,48 +356,56 @@ class StepAnswer:
     causes: list[TermForm] = field(default_factory=list[TermForm])
     needs: list[TermForm] = field(default_factory=list[TermForm])
     votes: dict[str, str] = field(default_factory=dict[str, str])
-    """By member: the mode of its vote on the newest ask, or `silent`."""
+    """Each member's vote on the latest vote request, or `silent` if it did not respond."""
     governed_inputs: list[str] | None = None
-    """The whole ids of the inputs whose bytes are verified before use. None: verify all."""
+    """The fully qualified IDs of the inputs whose content is verified before use. None means all inputs."""
     way: Way = "staged"
-    """The way in which the work is done."""
+    """The execution mode."""
     ways: list[WayTried] = field(default_factory=list[WayTried])
-    """The ways that the node considered, the least harmful first; empty if there was no choice."""
+    """The execution modes that the node considered, lowest impact first. Empty if there was no choice."""
     way_reason: str = ""
-    """Why the node chose this way, as a sentence for people; empty if there was no choice."""
+    """Why the node chose this execution mode. Empty if there was no choice."""
     left_waiting: list[SlotForm] = field(default_factory=list[SlotForm])
-    """Outputs that are left out of the permit because something is missing. Nobody refused them. If a step asks for
-    such an output alone, it waits for the missing thing."""
+    """Outputs that were not refused but are omitted from the permit because of an unmet requirement. A step that
+    requests only such an output waits until the requirement is met.
+    """
     left_out: list[LeftOut] = field(default_factory=list[LeftOut])
-    """All outputs that are left out of the permit, or that were refused. If a step still waits after `wait_s`, all of
-    its outputs."""
+    """All outputs that were omitted from the permit or refused. If the step is still waiting after `wait_s`, this lists
+    all of its outputs.
+    """
     apart: str = ""
-    """The realm whose results are kept apart, where no reader of the asset looks. If it is empty, the result
-    replaces the version before."""
+    """The environment in which results are isolated from the asset's readers. If empty, the result replaces the
+    previous version.
+    """
     records_unbound: bool = False
-    """Whether the node can record versions whose content no digest binds (see `ActuationForm`)."""
+    """Whether the node can record versions without a content hash (see `ActuationForm`)."""
     attest: bool = False
-    """Whether the step should give new evidence, because it waits and a rule reads freshness."""
+    """Whether the step should submit new evidence, because it is waiting and a rule checks freshness."""
     holds_sources: bool = False
-    """Whether the permit relies on authors or reviews. The files of the sources then must not change."""
+    """Whether the permit depends on code authorship or reviews. If so, the source files must not change."""
     sealed: list[str] = field(default_factory=list[str])
-    """The whole ids of the permitted outputs that have to be written sealed."""
+    """The fully qualified IDs of the permitted outputs that must be sealed."""
     sealed_inputs: list[str] = field(default_factory=list[str])
-    """The whole ids of the inputs of a permitted step that are known to be sealed."""
+    """The fully qualified IDs of a permitted step's inputs that are known to be sealed."""
     salted: list[str] = field(default_factory=list[str])
-    """The whole ids of the permitted outputs that get a salted digest, if their store can make one."""
+    """The fully qualified IDs of the permitted outputs that get a salted digest, if their store supports it."""
     shared: list[str] = field(default_factory=list[str])
-    """The whole ids of the permitted outputs whose files the node wants for partners (`comity share`)."""
+    """The fully qualified IDs of the permitted outputs whose files the node needs for `comity share`."""
     column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
-    """The copies of classed columns that the intent names."""
+    """The copies of classified columns that the intent declares."""
     closed_inputs: list[str] = field(default_factory=list[str])
-    """If a permitted step makes a closed export: the whole ids of the inputs whose versions are closed exports."""
+    """If a permitted step writes a closed export, the fully qualified IDs of the inputs that are also closed exports.
+    """
     in_audit_mode: bool = False
     """Whether the step is `ungoverned` because of audit mode."""
     exports: list[str] = field(default_factory=list[str])
-    """In audit mode: the whole ids of the outputs that are exports or seem to be. The step notes their columns."""
+    """In audit mode, the fully qualified IDs of the outputs that are or look like exports. The step reports their
+    columns.
+    """
     warnings: list[str] = field(default_factory=list[str])
-    """Sentences for the step's log. Only the answer to a submission and a permitting answer have them."""
+    """Warnings for the step's log. Included only in the response to a submission and in a response that permits the
+    step.
+    """
 
     @property
     def waits_for(self) -> list[TermForm]:
@@ -415,10 +432,10 @@ _VOUCHER_LACKS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class StartForm:
-    """The work on one output begins. The node answers after the start record is on disk.
+    """A request to start work on an output. The node responds once the start record is on disk.
 
-    `run` is the orchestrator's id of the run that works. If it is empty, it is the run of the intent. `resumes` is
-    as in `StepForm`.
+    `run` is the orchestrator's ID for the run that does the work, and defaults to the intent's run. `resumes` is the
+    same as in `StepForm`.
     """
 
     intent: str
@@ -427,39 +444,39 @@ class StartForm:
     run: str = ""
     resumes: list[str] = field(default_factory=list[str])
     goes_on: bool = False
-    """Whether an earlier step of the run may have begun this output, as in a graph of several steps. If nothing came
-    of that start yet, it is the answer."""
+    """Whether an earlier step in the run may have started this output, as in a multi-step graph. If that start has no
+    result yet, it is returned.
+    """
     also: list[str] = field(default_factory=list[str])
-    """Further partitions of the asset that begin together with this one, at most `STARTED_TOGETHER_MAX`."""
+    """Additional partitions of the asset to start together with this one, up to `STARTED_TOGETHER_MAX`."""
     copies: bool = False
-    """Whether the output goes into a store from which only Comity gives copies to partners."""
+    """Whether the output is written to a store from which only Comity copies data to partners."""
     recipient: Recipient | None = None
-    """If the output goes into a store that can seal it: the key for which its key is wrapped."""
+    """If the output's store supports sealing, the public key with which the output's key is encrypted."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartAnswer:
-    """The start record, and the number of the attempt.
+    """The start record and the attempt number.
 
-    If the newest version was rolled back, `put_back` is the digest of the version that counts instead. The store
-    first puts that version back, so that it remains the version before.
+    If the latest version was rolled back, `put_back` is the digest of the version that is current instead. The store
+    restores that version first, so that it remains the previous version.
     """
 
     start: str
     attempt: int
     put_back: str = ""
     also: list[StartAnswer] = field(default_factory=list["StartAnswer"])
-    """The starts of the further partitions, in their order, up to the first that cannot begin."""
+    """The start records for the additional partitions, in order, up to the first one that cannot start."""
     key: bytes = field(default=b"", repr=False)
-    """If policy seals the output: its heading and its key, wrapped for the recipient."""
+    """If the policy seals the output, its file header and key, encrypted for the recipient."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadForm:
-    """The bytes of an input that somebody wants to deserialise: their digest, and the sidecar beside them.
+    """A request to verify an input before it is deserialized, containing its digest and its sidecar.
 
-    If the read is outside of a governed step, `intent` is empty. The node then verifies the bytes and records no
-    use.
+    For a read outside a governed step, `intent` is empty. The node then verifies the data without recording a use.
     """
 
     intent: str
@@ -468,30 +485,34 @@ class ReadForm:
     size: int
     partition: str = ""
     sidecar: str = ""
-    """The sidecar in base64; empty if there is none."""
+    """The sidecar in base64. Empty if there is none."""
     to_check: bool = False
-    """Whether only a check reads the input. A check makes nothing, so it may read a version whose check failed.
-    Without `intent`."""
+    """Whether the input is read only by a check, without an `intent`. A check writes nothing, so it may read a version
+    whose check failed.
+    """
     realm: str = ""
-    """The realm of the version, if `intent` is empty. If this is empty too, it is the realm of runs that name no
-    credential."""
+    """The version's environment, if `intent` is empty. Defaults to the environment of runs that specify no credential.
+    """
     knows_salts: bool = False
-    """Set by `NodeClient.read`. A reader of an earlier release cannot verify a salted version, and is told so."""
+    """Set by `NodeClient.read`. Older clients cannot verify a salted version and receive an error that explains this.
+    """
     fetched: bool = False
-    """Whether the bytes are a file that the writer's node has sent."""
+    """Whether the data is a file fetched from the writer's node."""
     views: list[str] = field(default_factory=list[str])
-    """If `asset` is a view: its name, and those of the views behind it. The answer then has `changed_sources`."""
+    """If `asset` is a view, its name and the names of the views it depends on. The response then includes
+    `changed_sources`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ReadAnswer:
-    """Whether the bytes may be used, or the causes why not. `actuation` is the record that vouches for them.
+    """Whether the data may be used and, if not, why. `actuation` is the materialization record that it matches.
 
-    `rows` is the number of rows in that record. Compare it before you build the table. `sidecar` belongs to an own
-    asset whose bytes came without one; store it beside them.
+    `rows` is the row count in that record. Compare it before you build the table. `sidecar` is returned for one of your
+    own assets that was read without a sidecar. Store it next to the data.
 
-    `put_back` is the digest of the version that is wanted, if the bytes are those of another own version, such as
-    one that was rolled back. If the store still has the wanted version, it puts it back and reads it.
+    If the data belongs to a different version of your own asset, such as one that was rolled back, `put_back` is the
+    digest of the expected version. If the store still has that version, it restores and reads it.
     """
 
     admitted: bool
@@ -501,20 +522,22 @@ class ReadAnswer:
     sidecar: str = ""
     put_back: str = ""
     bound: bool = True
-    """False if the record names no content, so that nobody can tell whether the data are those that were made."""
+    """False if the record has no content hash, so the data cannot be verified against it."""
     unrecorded_in: list[str] = field(default_factory=list[str])
-    """The names of coalitions whose policy covers the asset, and that have no record of this version."""
+    """The names of the coalitions whose policy covers the asset but that have no record of this version."""
     media_type: str = ""
-    """If the digest is not that of the wanted version: the media type of that version. It says how to hash the data."""
+    """If the digest does not match the expected version, that version's media type, which determines how to hash the
+    data.
+    """
     pseudonym_keys: list[str] = field(default_factory=list[str])
-    """In the same case: the ids of the keys of that version's pseudonyms."""
+    """If the digest does not match the expected version, the IDs of that version's pseudonym keys."""
     changed_sources: list[str] = field(default_factory=list[str])
-    """The assets behind a view whose newest version is not the one in the view's lineage."""
+    """The assets that a view depends on whose latest version differs from the one in the view's lineage."""
 
 
 @dataclass(frozen=True, slots=True)
 class WithheldForm:
-    """Data that an obligation withheld. `values` stay in this node's own store and enter no record."""
+    """Data withheld by an obligation. `values` is stored only on this node and is not included in any record."""
 
     obligation: str
     column: str
@@ -524,7 +547,7 @@ class WithheldForm:
 
 @dataclass(frozen=True, slots=True)
 class ActuationForm:
-    """The result of the work under a start."""
+    """The result of the work on a started output."""
 
     intent: str
     start: str
@@ -538,49 +561,53 @@ class ActuationForm:
     duration_ms: int = 0
     withheld: list[WithheldForm] = field(default_factory=list[WithheldForm])
     bound_by: Literal["", "nothing", "table", "value"] = ""
-    """The part that `digest` covers: the bytes if empty, otherwise as `Content.bound_by` in docs/spec/execution.md."""
+    """What `digest` covers. Empty means the raw bytes. For other values, see `Content.bound_by` in
+    docs/spec/execution.md.
+    """
     also: list[ActuationForm] = field(default_factory=list["ActuationForm"])
-    """Further versions of the asset that are recorded with it, at most `STARTED_TOGETHER_MAX`."""
+    """Additional versions of the asset to record with this one, up to `STARTED_TOGETHER_MAX`."""
     dataset: DatasetForm | None = None
-    """The place of the version, for OpenLineage. It stays on this node and enters no record."""
+    """The version's location, for OpenLineage. It is stored only on this node and is not included in any record."""
     subjects: str = ""
-    """The digest of the version's index of subjects, which the node has got before; empty if there is no index."""
+    """The digest of the version's data subject index, which must already be uploaded. Empty if there is no index."""
     pseudonym_keys: list[str] = field(default_factory=list[str])
-    """The ids of the keys of the version's pseudonyms, in hex."""
+    """The IDs of the version's pseudonym keys, in hex."""
     signature: bytes = b""
-    """The signature of the context's key over the content. From tier 2 on the node records nothing without it."""
+    """The attested process's signature over the content. Required at tier 2 and above."""
     older_columns: list[str] = field(default_factory=list[str])
-    """The columns in which the store was seen to keep values of earlier runs. They must not lose a class."""
+    """The columns in which the store was observed to retain values from earlier runs. They must not lose a class."""
     seal: bytes = b""
-    """The seal in the heading that came with the start, if the version was written sealed."""
+    """If the version was sealed, the seal from the header that was returned when the output was started."""
     salted: bool = False
-    """Whether `digest` is salted. No record has the salt."""
+    """Whether `digest` is salted. The salt is not included in any record."""
     columns_withheld: list[str] | None = None
-    """The columns that Comity took out of the step's table; None if not known. An empty name is only counted."""
+    """The columns that Comity removed from the step's table, or None if unknown. Empty names are only counted."""
     shared_digest: str = ""
-    """The digest of the Parquet file that the node has got for partners, if the store keeps another form."""
+    """The digest of the Parquet file uploaded for partners, if the store uses a different format."""
     shared_size: int = 0
     partitioning: Partitioning | None = None
-    """How a shared asset is partitioned. The node passes it on to the share's recipients; it enters no record."""
+    """How a shared asset is partitioned. The node sends this to the share's recipients, but does not include it in any
+    record.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ActuationAnswer:
-    """The record of the result, and the sidecar to store beside the bytes, in base64."""
+    """The materialization record, and the base64-encoded sidecar to store next to the data."""
 
     actuation: str
     sidecar: str
     also: list[ActuationAnswer] = field(default_factory=list["ActuationAnswer"])
-    """The same for the further versions, in their order, up to the first that was not recorded."""
+    """The results for the additional versions, in order, up to the first one that was not recorded."""
     not_shared: list[TermForm] = field(default_factory=list[TermForm])
-    """If the asset is shared: why some or all recipients cannot fetch these versions."""
+    """For a shared asset, why some or all recipients cannot fetch these versions."""
     warnings: list[str] = field(default_factory=list[str])
     """Warnings about the recorded asset, for the step's log."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiscardForm:
-    """A staged result that is not promoted, and why: it has more than its permit allows."""
+    """A staged result that is discarded because it exceeds its permit, with the reasons."""
 
     intent: str
     start: str
@@ -593,12 +620,12 @@ class DiscardForm:
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
     passed: bool = False
-    """Whether the result is within its permit, and is discarded because a dry run promotes nothing."""
+    """True if the result complies with its permit and is discarded only because it is a dry run."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiscardAnswer:
-    """The record of the staged result, and the record that says why it was discarded."""
+    """The staged result's record, and the record that explains why it was discarded."""
 
     actuation: str
     verification: str
@@ -610,21 +637,21 @@ class InputRead:
 
     actuation: str
     columns: list[str] = field(default_factory=list[str])
-    """The columns that were withheld from it, as the orchestrator's log says."""
+    """The columns that were withheld from it, according to the orchestrator's log."""
 
 
 @dataclass(frozen=True, slots=True)
 class RefusalForm:
-    """A step that the bridge has refused by itself, with the sentence that Dagster shows.
+    """A step that the pipeline integration refused without a vote, with the message that Dagster shows.
 
-    If `inputs` are given, the step's own function has failed. The node keeps this only if something was withheld from
-    these inputs.
+    If `inputs` is set, the step's own function failed instead. The node stores that report only if data was withheld
+    from those inputs.
     """
 
     run: str
     step: str
     assets: list[str]
-    """The assets that the step makes."""
+    """The assets that the step materializes."""
     message: str
     codes: list[str] = field(default_factory=list[str])
     inputs: list[InputRead] = field(default_factory=list[InputRead])
@@ -632,7 +659,7 @@ class RefusalForm:
 
 @dataclass(frozen=True, slots=True)
 class RefusalAnswer:
-    """The node's time, in seconds since 1970, and a sentence for each input from which something was withheld."""
+    """The node's time in Unix seconds, and a message for each input from which data was withheld."""
 
     at: int
     withheld: list[str] = field(default_factory=list[str])
@@ -642,8 +669,7 @@ class RefusalAnswer:
 class CheckForm:
     """The result of an orchestrator's check on one version of an asset.
 
-    `actuation` is the id of the version. With the severity `warn` a failed check does not stop anybody from using
-    it.
+    `actuation` is the version's ID. A failed check with the severity `warn` does not block use of the version.
     """
 
     asset: str
@@ -659,7 +685,7 @@ class CheckForm:
 
 @dataclass(frozen=True, slots=True)
 class CheckAnswer:
-    """The observation that records the result, and whether voters listen to this organization about the version."""
+    """The observation that records the result, and whether voters accept your organization's reports on the version."""
 
     observation: str
     counts: bool
@@ -667,7 +693,7 @@ class CheckAnswer:
 
 @dataclass(frozen=True, slots=True)
 class VerificationForm:
-    """A report about a version. `name` is an asset with its partition, or the id of an actuation."""
+    """A report on a version. `name` is an asset with its partition, or a materialization record ID."""
 
     name: str
     outcome: Literal["passed", "failed"]
@@ -677,7 +703,7 @@ class VerificationForm:
 
 @dataclass(frozen=True, slots=True)
 class VerificationAnswer:
-    """The record, and its subject. `counts`: it failed, and voters listen to this organization about the version."""
+    """The record and its subject. `counts` is true if verification failed and voters accept your report."""
 
     verification: str
     actuation: str
@@ -689,7 +715,7 @@ class VerificationAnswer:
 
 @dataclass(frozen=True, slots=True)
 class WithdrawalForm:
-    """The id of a verification, an observation or an intent of this node that is to be withdrawn."""
+    """The ID of a verification, observation, or intent from this node to withdraw."""
 
     record: str
 
@@ -704,7 +730,7 @@ class WithdrawalAnswer:
 
 @dataclass(frozen=True, slots=True)
 class WeightTerm:
-    """A part of an intent's weight, in parts per million. docs/spec/weighting.md lists the codes."""
+    """A component of an intent's weight, in parts per million. The codes are listed in docs/spec/weighting.md."""
 
     code: str
     source: str
@@ -713,7 +739,7 @@ class WeightTerm:
 
 @dataclass(frozen=True, slots=True)
 class Weighed:
-    """The weight of the work on one asset. `checks` are the checks that its inputs passed, as rules name them."""
+    """The weight of the work on one asset. `checks` lists the checks that its inputs passed, as named in rules."""
 
     asset: str
     ppm: int
@@ -723,7 +749,7 @@ class Weighed:
 
 @dataclass(frozen=True, slots=True)
 class ExplainAnswer:
-    """The decision that a step would get. Each of `lifts`, the smallest sets of needs, would lift a deferral."""
+    """The predicted decision. Each entry in `lifts` is a minimal set of requirements that would unblock the step."""
 
     outcome: StepOutcome
     outputs: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
@@ -731,42 +757,42 @@ class ExplainAnswer:
     needs: list[TermForm] = field(default_factory=list[TermForm])
     lifts: list[list[TermForm]] = field(default_factory=list[list[TermForm]])
     tier: int = 0
-    """The supposed trust tier of the process; 0 if the node judged the form's own evidence."""
+    """The assumed trust tier of the process, or 0 if the node evaluated the evidence in the request."""
     way: Way = "staged"
-    """The way that the node would choose."""
+    """The execution mode that the node would choose."""
     ways: list[WayTried] = field(default_factory=list[WayTried])
-    """The ways that the node considered, the least harmful first; empty if there is no choice."""
+    """The execution modes that the node considered, lowest impact first. Empty if there is no choice."""
     weights: list[Weighed] = field(default_factory=list[Weighed])
-    """One entry for each asset that would be made."""
+    """One entry for each asset that would be materialized."""
     way_reason: str = ""
-    """Why the node would choose this way, as in `StepAnswer`."""
+    """Why the node would choose this execution mode, as in `StepAnswer`."""
     inputs_supposed: list[str] = field(default_factory=list[str])
-    """The inputs that were not made yet and that the node supposed, by their whole asset ids."""
+    """The fully qualified IDs of the inputs that are not materialized yet and that the node assumed to exist."""
     warnings: list[str] = field(default_factory=list[str])
-    """Obligations that probably count something else than was meant, as sentences for people."""
+    """Warnings about obligations that probably count something other than what was intended."""
     lifted: list[list[PermittedOutput]] = field(default_factory=list[list[PermittedOutput]])
-    """For each of `lifts`: the outputs that would then be permitted, with their columns and obligations."""
+    """For each entry in `lifts`, the outputs that would then be permitted, with their columns and obligations."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedForm:
-    """A version of which partners get a copy."""
+    """A version that is copied to partners."""
 
     actuation: str
     copy: str
-    """The file in the folder that is shared with partners, or the folder of its partitions."""
+    """The file in the exchange directory, or the directory that contains its partitions."""
     exchange: str
-    """The folder that is shared with partners."""
+    """The exchange directory, which is shared with partners."""
     wildcard: str = ""
-    """The pattern that matches the asset; empty if somebody named it."""
+    """The pattern that matched the asset. Empty if the asset was listed by name."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartnerAsset:
-    """The newest promoted version of one partition of a partner's asset, as this node has verified it."""
+    """The latest committed version of one partition of a partner's asset, as verified by this node."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     actuation: str
     digest: str
     media_type: str
@@ -777,14 +803,16 @@ class PartnerAsset:
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
     out_of_date: bool = False
-    """Whether a withdrawal has reached the version. It is listed only on request, and no step can read it."""
+    """Whether a withdrawal has made the version out of date. Such versions are listed only on request and cannot be
+    read.
+    """
     shared: bool = False
-    """Whether the writer shares the asset with this organization through its node, or has done so."""
+    """Whether the writer shares, or previously shared, the asset with your organization through its node."""
     is_share_stopped: bool = False
     """Whether the writer has stopped that share."""
     problem: str = ""
     """Why no step can read the version, such as a failed check. These versions are listed only with `complete`."""
     partitioning: Partitioning | None = None
-    """The writer's partitioning, if it is known. Only the first row of each asset has it."""
+    """The writer's partitioning, if known. Set only on the first row for each asset."""
     is_truncated: bool = False
     """Whether the asset has partitions that this listing omits."""

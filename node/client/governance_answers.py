@@ -26,20 +26,20 @@ class SigningKey(TypedDict):
 
 
 class CertifiedNode(TypedDict):
-    """A node and its newest certificate."""
+    """A node and its latest certificate."""
 
     node: str
     """The name of the node."""
     certificate: str
-    """The id of the node's certificate."""
+    """The ID of the node's certificate."""
     not_after: int
-    """When the certificate ends."""
+    """When the certificate expires."""
     in_force: bool
-    """Whether the certificate has begun and not ended."""
+    """Whether the certificate is within its validity period."""
     revoked: bool
     """Whether the certificate was revoked."""
     addresses: list[str]
-    """The addresses at which this node reaches it."""
+    """The addresses that this node uses to connect to it."""
 
 
 class CoalitionMember(TypedDict):
@@ -48,7 +48,7 @@ class CoalitionMember(TypedDict):
     member: str
     """The member."""
     namespaces: list[str]
-    """The domains in which only this member writes assets."""
+    """The domains in which only this member can write assets."""
     keys: list[SigningKey]
     """The keys of the organization."""
     nodes: list[CertifiedNode]
@@ -56,102 +56,103 @@ class CoalitionMember(TypedDict):
 
 
 class AuthorityClassEntry(TypedDict):
-    """A class of authority that credentials can give."""
+    """An authority class that credentials can grant."""
 
     name: str
     """The name of the class."""
     weight: int
-    """The weight that the class gives an intent, in parts per million."""
+    """The weight that the class adds to an intent, in parts per million."""
     issuers: list[str]
-    """The members that may issue it; empty if every member may."""
+    """The members that can issue the class. Empty if every member can."""
     within: NotRequired[str]
-    """The wider class that this class is part of."""
+    """The parent class."""
 
 
 class Departure(TypedDict):
-    """The effects on this organization if a member leaves. Its node lists those that it knows."""
+    """The effects on your organization if a member leaves, as far as this node knows them."""
 
     member: str
     """The member."""
     assets: int
-    """The number of assets that it makes."""
+    """The number of assets that the member writes."""
     shared: int
-    """The number of this organization's assets whose newest version holds data that the member has a say over. If the
-    member is this organization, assets of the other members are counted."""
+    """The number of your organization's assets whose latest version contains data that the member owns. If the member
+    is your organization, the other members' assets are counted instead.
+    """
     shared_first: list[str]
     """The first eight of these assets."""
     credentials: int
-    """The number of its credentials in force."""
+    """The number of the member's active credentials."""
     intents: int
-    """The number of open intents of this node that read data that the member has a say over."""
+    """The number of this node's pending intents that read data that the member owns."""
 
 
 class ProposedChange(TypedDict):
-    """One thing that the next epoch would change."""
+    """A change that the next epoch would make."""
 
     what: str
-    """`joins`, `leaves`, `keys`, `policies`, `taxonomy`, `engines`, `ballots`, `quorum` or `publishers`."""
+    """`joins`, `leaves`, `keys`, `policies`, `taxonomy`, `engines`, `ballots`, `quorum`, or `publishers`."""
     member: str
-    """The member that is concerned; empty if it is all of them."""
+    """The affected member. Empty if the change affects all members."""
     message: str
-    """The change in words."""
+    """A human-readable description of the change."""
 
 
 class EpochProposal(TypedDict):
-    """A proposal of the next epoch."""
+    """A proposal for the next epoch."""
 
     epoch: int
-    """The number of the epoch that it would be."""
+    """The number of the proposed epoch."""
     draft: str
-    """The id of its record."""
+    """The ID of its record."""
     member: str
     """The member that drafted it."""
     drafted: int
     """When it was drafted."""
     until: int
-    """When the proposal ends."""
+    """When the proposal expires."""
     reason: str
-    """Why its author proposes or withdraws it, as a code; empty if it says nothing."""
+    """A code for the reason it was proposed or withdrawn. Empty if no reason was given."""
     state: Literal["signing", "ballot", "withdrawn", "ended"]
-    """`signing` until enough members have signed, then `ballot`: the nodes choose it."""
+    """`signing` until enough members have signed, then `ballot` while the nodes agree on it."""
     signed: list[str]
     """The members that have signed it."""
     missing: list[str]
-    """The members of which some, or all, still have to sign."""
+    """The members that have not signed yet. Some or all of them must still sign."""
     needed: int
-    """How many members of the epoch in force have to sign."""
+    """The number of current members that must sign."""
     awaited: list[str]
-    """In the state `ballot`: the members whose nodes have not taken part yet, if the others are too few."""
+    """In the `ballot` state, the members whose nodes have not participated yet, if the others are not enough."""
     declined: dict[str, str]
-    """By member that declined: its reason, as a code."""
+    """The reason code from each member that declined, keyed by member."""
     changes: list[ProposedChange]
     """The changes that it makes."""
     yours: bool
-    """Whether this organization may still sign or decline it."""
+    """Whether your organization can still sign or decline it."""
 
 
 class GovernedAssets(TypedDict):
-    """A pattern of a policy, and how it classes the assets that match."""
+    """An asset pattern in a policy, and the classes that it assigns to matching assets."""
 
     pattern: str
-    """The pattern of asset ids."""
+    """The asset ID pattern."""
     data_class: str
     """The data class of these assets."""
     rows_by: str
-    """The column that partitions the rows; empty if there is none."""
+    """The column that partitions the rows. Empty if there is none."""
     columns: dict[str, str]
-    """By column: its class, such as `quasi_identifier`."""
+    """The class of each column, such as `quasi_identifier`."""
 
 
 class PolicyPurpose(TypedDict):
-    """A purpose that a policy names."""
+    """A purpose defined in a policy."""
 
     name: str
     """The name of the purpose."""
     columns: list[str]
     """The columns that the purpose needs."""
     ways: list[str]
-    """The ways of working that serve the purpose."""
+    """The execution modes that the purpose allows."""
 
 
 class PolicyText(TypedDict, total=False):
@@ -160,41 +161,41 @@ class PolicyText(TypedDict, total=False):
     name: str
     """The name of the policy."""
     record: str
-    """The id of the policy's record."""
+    """The ID of the policy's record."""
     published_by: str
     """The member that published the policy."""
     assets: list[GovernedAssets]
     """The assets that the policy governs."""
     purposes: list[PolicyPurpose]
-    """The purposes that the policy names."""
+    """The purposes that the policy defines."""
     weight_min: int
-    """The weight that an intent needs, in parts per million."""
+    """The minimum weight that an intent needs, in parts per million."""
     observation_weight: int
-    """The weight that a good report of another member adds, in parts per million."""
+    """The weight that a positive report from another member adds, in parts per million."""
     rules: str
     """The rules, in Cedar."""
 
 
 class PolicyEntry(PolicyText):
-    """A policy that is in force."""
+    """An active policy."""
 
     digest: str
-    """The digest by which the epoch names the policy."""
+    """The digest that identifies the policy in the epoch."""
     held: bool
-    """Whether this node holds the policy."""
+    """Whether this node has the policy."""
 
 
 class Coalition(TypedDict):
-    """The members of the coalition and its rules."""
+    """The coalition's members and policies."""
 
     name: str
     """The name of the coalition."""
     coalition: str
-    """The id of the coalition."""
+    """The ID of the coalition."""
     epoch: int
-    """The number of the epoch in force."""
+    """The number of the active epoch."""
     epoch_id: str
-    """The id of the epoch in force."""
+    """The ID of the active epoch."""
     certificate: str
     """How the members agreed on the epoch: `unanimous` or `ballot`."""
     started: int
@@ -202,105 +203,106 @@ class Coalition(TypedDict):
     quorum: int
     """The number of votes that a decision needs."""
     faults_tolerated: int
-    """The number of members that may lie or be offline."""
+    """The number of members that can be dishonest or offline without affecting decisions."""
     tolerance: str
-    """The same as a sentence."""
+    """A human-readable description of the fault tolerance."""
     members: list[CoalitionMember]
     """The members."""
     publishers: list[str]
     """The members that may publish policies and reference values."""
     engines: list[str]
-    """The ids of the policy engines that the epoch accepts."""
+    """The IDs of the policy engines that the epoch accepts."""
     authority_classes: list[AuthorityClassEntry]
-    """The classes of authority; empty if this node does not hold every policy yet."""
+    """The authority classes. Empty if this node has not received every policy yet."""
     policies: list[PolicyEntry]
-    """The policies in force."""
+    """The active policies."""
 
 
 class CredentialTerms(TypedDict):
     """The content of a credential."""
 
     subject: str
-    """The person, agent or automation that holds the credential."""
+    """The person, agent, or automation that holds the credential."""
     subject_kind: str
-    """`person`, `agent` or `automation`."""
+    """`person`, `agent`, or `automation`."""
     key: SigningKey
-    """The key of the holder."""
+    """The holder's key."""
     classes: list[str]
-    """The authority classes that the credential gives."""
+    """The authority classes that the credential grants."""
     actions: list[str]
     """The allowed actions: `approve`, `materialize`, `observe`."""
     assets: list[str]
-    """The patterns of assets for which the credential counts."""
+    """Patterns for the assets that the credential covers."""
     realms: list[str]
-    """The realms in which the credential counts."""
+    """The environments in which the credential is valid."""
     not_before: int
-    """When the credential begins."""
+    """When the credential becomes valid."""
     not_after: int
-    """When the credential ends."""
+    """When the credential expires."""
     purposes: list[str]
-    """The purposes for which the credential counts; empty for all."""
+    """The purposes that the credential allows. Empty if it allows all purposes."""
     delegations: int
-    """How many further credentials may follow in the chain."""
+    """The number of additional delegation levels allowed."""
     requests_max: int
-    """The most queries of a day through `comity mcp`; 0 without a limit."""
+    """The maximum number of queries per day through `comity mcp`, or 0 for no limit."""
     rows_max: int
-    """The most rows of one answer there; 0 without a limit."""
+    """The maximum number of rows per query result through `comity mcp`, or 0 for no limit."""
     previous: NotRequired[str]
-    """The id of the credential that this one continues."""
+    """The ID of the credential that this one replaces."""
 
 
 class CredentialState(TypedDict):
     """Whether a credential counts now."""
 
     state: Validity
-    """`in force`, `not yet`, `expired`, `revoked`, `suspended`, `replaced` by another credential of the same subject,
-    or `void` if the newest epoch lacks the key that signed it."""
+    """`in force` (active), `not yet` (not yet valid), `expired`, `revoked`, `suspended`, `replaced` by another
+    credential for the same subject, or `void` if the key that signed it is not in the latest epoch.
+    """
     replaced_at: int
-    """When another credential replaced this one; 0 if none has."""
+    """When another credential replaced this one. 0 if none has."""
 
 
 class CredentialEntry(CredentialTerms, CredentialState):
-    """A credential in a list."""
+    """A summary of a credential."""
 
     credential: str
-    """The id of the credential."""
+    """The ID of the credential."""
     member: str
     """The organization that issued the credential."""
     under: str
-    """The id of the credential above; empty for the first in a chain."""
+    """The ID of the credential that this one was delegated from. Empty for the first in a chain."""
     classes_unknown: list[str]
-    """Classes that the coalition does not have."""
+    """Classes that the coalition does not define."""
 
 
 class RevokedRecord(TypedDict):
-    """A record that a revocation names."""
+    """A record that a revocation applies to."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     kind: str
-    """The kind of the record; empty if this node does not hold it."""
+    """The kind of the record. Empty if this node does not have it."""
     subject: str
-    """The holder of the credential, or the node of the certificate."""
+    """The credential's holder, or the certificate's node."""
     counts: bool
-    """Whether the author may revoke this record."""
+    """Whether the author is authorized to revoke this record."""
 
 
 class RevocationEntry(TypedDict):
     """A revocation or a suspension."""
 
     record: str
-    """The id of the revocation."""
+    """The ID of the revocation."""
     kind: str
     """`revocation` or `suspension`."""
     member: str
-    """The organization that revoked."""
+    """The organization that issued the revocation."""
     at: int
     """When the revocation was signed."""
     reason: str
-    """The reason, as a code."""
+    """The reason code."""
     until: int | None
-    """When a suspension ends; null for a revocation."""
+    """When a suspension ends. Null for a revocation."""
     takes_back: list[RevokedRecord]
     """The records that are revoked."""
     acknowledged: list[str]
@@ -310,70 +312,75 @@ class RevocationEntry(TypedDict):
     quorum: int
     """The number of members that have to acknowledge it."""
     effective: bool
-    """Whether enough members have acknowledged it, or the voucher that it revokes has ended."""
+    """Whether enough members have acknowledged it, or the voucher that it revokes has expired."""
 
 
 class TransitionTerms(TypedDict):
     """The content of a transition."""
 
     type: Literal["release", "trust", "cross"]
-    """The owner gives up its say over an output, allows a lower trust tier, or lets its data into another coalition."""
+    """Whether the owner waives its right to consent for an output (`release`), allows a lower trust tier (`trust`), or
+    allows its data to be transferred to another coalition (`cross`).
+    """
     asset: str
-    """The pattern of the assets."""
+    """The asset pattern."""
     not_before: int
-    """When the transition begins."""
+    """When the transition becomes valid."""
     not_after: int
-    """When the transition ends."""
+    """When the transition expires."""
     purpose: str
-    """The purpose for which the transition counts; empty for all."""
+    """The purpose that the transition applies to. Empty if it applies to all purposes."""
     tier_to: int
     """The lowest trust tier that is allowed."""
     to: str | None
-    """The id of the coalition that the data may cross into; null for other types."""
+    """The ID of the coalition that the data may be transferred to. Null for other types."""
 
 
 class TransitionEntry(TransitionTerms):
-    """A statement by which an owner gives up its say, or allows a lower trust tier."""
+    """A statement in which an owner waives its right to consent or allows a lower trust tier."""
 
     transition: str
-    """The id of the transition."""
+    """The ID of the transition."""
     member: str
     """The owner."""
     state: Validity
-    """`in force`, `not yet`, `expired`, `revoked` or `suspended`."""
+    """`in force`, `not yet`, `expired`, `revoked`, or `suspended`."""
 
 
 class ReleaseEntry(TypedDict):
-    """An agreement to copies of an asset for a partner, or a partner that waits for one."""
+    """An approval to copy an asset to a partner, or a copy that is awaiting approval."""
 
     asset: str
-    """The asset. It is empty if the agreement is about an asset of a partner that this node does not hold."""
+    """The asset. Empty if the approval is for a partner's asset that this node does not have."""
     to: str
-    """The member that gets copies; `*` for every member."""
+    """The member that receives copies, or `*` for every member."""
     state: Literal["approved", "waiting", "declined", "outdated"]
-    """`waiting` if policy gives the asset to this member, but somebody has to agree first. Only the entry of one
-    version can be `declined` or `outdated`. It leaves the list when the copy is made."""
+    """`waiting` if the policy releases the asset to this member but an approval is required first. Only entries for a
+    single version can be `declined` or `outdated`. Such entries are removed from the list once the copy is made.
+    """
     who: list[str]
-    """The person or organization that agreed; or the classes and organizations that still have to."""
+    """The person or organization that approved, or the authority classes and organizations that still must approve."""
     until: int
-    """When the agreement ends; 0 if it is waiting."""
+    """When the approval expires, or 0 if the entry is waiting."""
     at: int
-    """When the agreement was signed; or, if it is waiting, when the newest version was made."""
+    """When the approval was signed or, if the entry is waiting, when the latest version was created."""
     data_classes: list[str]
-    """The data classes of the newest version; empty if this node does not hold the asset."""
+    """The data classes of the latest version. Empty if this node does not have the asset."""
     record: str
-    """The id of the agreement, for `comity release withdraw`; empty if it is waiting."""
+    """The ID of the approval, for use with `comity release withdraw`. Empty if the entry is waiting."""
     version: NotRequired[str]
-    """The id of the version, if a release asks for the approval of each version. The next six keys come with it."""
+    """The version's ID, if a release requires approval of each version. Six more fields that describe the version are
+    then present.
+    """
     partition: NotRequired[str]
     generation: NotRequired[int]
     digest: NotRequired[str]
     """The digest of the version's content."""
     rows: NotRequired[int]
     reason: NotRequired[str]
-    """Why the version is declined or outdated; otherwise empty."""
+    """Why the version is declined or outdated. Otherwise empty."""
     shared: NotRequired[bool]
-    """Whether the member fetches the version from this node, because of `comity share`."""
+    """Whether the member fetches the version from this node through `comity share`."""
 
 
 class OwnerConsent(TypedDict):
@@ -382,16 +389,16 @@ class OwnerConsent(TypedDict):
     data_class: str
     """The data class; `*` for every other class."""
     mode: Literal["live", "standing"]
-    """`live` if the owner votes each time, `standing` if it consents until a time."""
+    """`live` if the owner votes on each use, or `standing` if it has given advance consent until a set time."""
     until: int
-    """When a standing consent ends."""
+    """When the advance consent expires."""
 
 
 class OwnerPolicyEntry(TypedDict):
-    """The newest owner policy of a member."""
+    """A member's latest owner policy."""
 
     owner_policy: str
-    """The id of the owner policy."""
+    """The ID of the owner policy."""
     member: str
     """The owner."""
     is_member: bool
@@ -399,107 +406,107 @@ class OwnerPolicyEntry(TypedDict):
     consents: list[OwnerConsent]
     """The owner's consent, by data class."""
     classes_unknown: list[str]
-    """Data classes that no policy in force has."""
+    """Data classes that no active policy defines."""
 
 
 class TakenRecord(TypedDict):
-    """The answer to a signed record that somebody handed in."""
+    """The result of submitting a signed record."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     kind: str
     """The kind of the record."""
     new: bool
-    """Whether the node did not hold the record before."""
+    """Whether the record is new to this node."""
     told: list[str]
-    """The members to which the node offers the record now."""
+    """The members that the node is now sending the record to."""
 
 
 class NamedRecord(TypedDict):
-    """A record whose id begins with the digits that were asked for."""
+    """A record whose ID starts with the requested prefix."""
 
     id: str
-    """The id of the record."""
+    """The ID of the record."""
     kind: str
     """The kind of the record."""
 
 
 class RecordDetails(TypedDict):
-    """A record, decoded."""
+    """A decoded record."""
 
     id: str
-    """The id of the record."""
+    """The ID of the record."""
     kind: str
     """The kind of the record."""
     member: str
-    """The organization of the author."""
+    """The author's organization."""
     at: int
     """When the record was signed."""
     header: dict[str, Any]
     """The signed header."""
     body: Any
-    """The body; null if it was erased."""
+    """The body. Null if it was erased."""
     record: str
     """The signed record."""
 
 
 class OpenedInvitation(TypedDict):
-    """The way by which a newcomer reaches this node."""
+    """How an invitee connects to this node."""
 
     via: str
-    """The node that relays; empty if this node is reached directly."""
+    """The relay node. Empty if the invitee connects directly."""
     via_key: str
     """The transport key of that node."""
     addresses: list[str]
-    """The addresses to dial."""
+    """The addresses to connect to."""
 
 
 class PageLink(TypedDict):
-    """A link that lets one browser into the web page, once."""
+    """A single-use sign-in link for the web UI."""
 
     link: str
-    """The link. The login code is in its fragment, which a browser sends to no server."""
+    """The link. The sign-in code is in the URL fragment, which browsers do not send to the server."""
     role: Literal["operator", "reader"]
-    """The rights of the browser: the role of the token that was used."""
+    """The role of the browser session, which is the role of the token that requested the link."""
     seconds: int
-    """How long the link works."""
+    """The number of seconds for which the link is valid."""
 
 
 class ObservationEntry(TypedDict):
-    """One reason why an asset would have been decided as it says, and how often that was so."""
+    """One reason for the decision that an asset would have received, and how often it occurred."""
 
     asset: str
     """The asset."""
     outcome: str
-    """The outcome under enforcement: `execute`, `restrict`, `defer`, `refuse`, or `held` if too few members answer."""
+    """The outcome under enforcement: `execute`, `restrict`, `defer`, `refuse`, or `held` if too few members respond."""
     code: str
-    """The code of the reason; empty with the outcome `execute`."""
+    """The cause code. Empty if the outcome is `execute`."""
     rule: str
-    """The id of the policy's rule that gave the reason; empty if it is Comity's own."""
+    """The ID of the policy rule that produced the cause. Empty for a built-in cause."""
     message: str
-    """The reason, as a sentence for people."""
+    """A human-readable description of the reason."""
     runs: int
     """The number of runs."""
     partitions: int
-    """The number of partitions that these runs made. An asset without partitions counts as one."""
+    """The number of partitions that these runs materialized. An unpartitioned asset counts as one."""
     first: int
     """The time of the first run."""
     last: int
-    """The time of the newest run."""
+    """The time of the latest run."""
     in_newest: bool
-    """Whether the newest run of the asset has this reason, too."""
+    """Whether this reason also applied to the asset's latest run."""
     outdated: bool
-    """Whether the policy has changed since, so that the next run may be judged otherwise."""
+    """Whether the policy has since changed, so the next run may be evaluated differently."""
     readers: list[str]
-    """If columns or rows would be withheld: the assets whose steps read this one, and would not get them either."""
+    """If columns or rows would be withheld, the downstream assets that would no longer receive them."""
     advice: str
-    """The next thing to do about it; empty if the reason has gone."""
+    """The recommended next step. Empty if the reason no longer applies."""
     command: str
-    """The command for that; empty if no command does it."""
+    """The command for that step. Empty if there is none."""
 
 
 class ObservationGap(TypedDict):
-    """A time in which the node noted nothing, because it was down or observed nothing."""
+    """A period in which the node recorded nothing, because it was down or no assets were in audit mode."""
 
     first: int
     """When it began."""
@@ -508,31 +515,30 @@ class ObservationGap(TypedDict):
 
 
 class LeftOpen(TypedDict):
-    """An asset whose columns no class reaches, or at which the classes of columns end."""
+    """An asset that has unclassified columns, or at which column classes stop propagating."""
 
     asset: str
-    """The whole asset id, or the pattern of an entry."""
+    """The fully qualified asset ID, or a policy entry's pattern."""
     columns: list[str]
-    """The columns; empty if it is about the whole asset."""
+    """The affected columns. Empty if the entire asset is affected."""
     message: str
-    """A sentence for people that names the gap."""
+    """A human-readable description of the gap."""
 
 
 class ObservationReport(TypedDict):
-    """The reasons that the node noted for assets in audit mode."""
+    """The causes that the node recorded for assets in audit mode."""
 
     patterns: list[str]
-    """The patterns of the assets in audit mode. The last one that matches counts; `!` before it makes an
-    exception."""
+    """The patterns for the assets in audit mode. The last matching pattern wins, and a leading `!` excludes assets."""
     assets: int
-    """The number of assets in audit mode that were made in this time."""
+    """The number of assets in audit mode that were materialized in this period."""
     ungoverned: list[str]
-    """Those of them that no policy covers. Enforcement changes nothing for them."""
+    """The materialized assets that no policy covers. Enforcement would not affect them."""
     observations: list[ObservationEntry]
-    """By asset, the reasons, and how often each would have counted."""
+    """The reasons for each asset, and how often each would have applied."""
     gaps: list[ObservationGap]
-    """The times in which steps may have run unseen."""
+    """The periods in which steps may have run without being observed."""
     left_open: NotRequired[list[LeftOpen]]
-    """The columns that probably need a class and have none, and the assets at which classes end."""
+    """The unclassified columns that probably need a class, and the assets at which classes stop propagating."""
     enforced: NotRequired[list[str]]
-    """The assets that were made in audit mode in this time, and are enforced now."""
+    """The assets that were materialized in audit mode during this period and are now enforced."""

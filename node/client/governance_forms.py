@@ -18,10 +18,10 @@ from comity.protocol.limits import INT_MAX
 
 @dataclass(frozen=True, slots=True)
 class GovernedForm:
-    """The member that runs the node, and the patterns of the assets that its signed policy covers.
+    """The member that runs the node, and the patterns for the assets that its signed policy covers.
 
-    `namespaces` are the first parts of the whole ids of the member's own assets. `observed` are the patterns of the
-    assets in audit mode, as `Observed` has them.
+    `namespaces` lists the domains with which the member's asset IDs start. `observed` lists the patterns for the assets
+    in audit mode, in the format of `Observed`.
     """
 
     member: str
@@ -36,14 +36,14 @@ EVERYBODY = "*"
 
 @dataclass(frozen=True, slots=True)
 class ReleaseForm:
-    """A version of this organization, and a member that would get a copy of it, or `EVERYBODY`."""
+    """A version written by your organization, and the member (or `EVERYBODY`) that would receive a copy."""
 
     actuation: str
     member: str
     copying: bool = False
-    """The copy is made if it is allowed. The node then records the release first."""
+    """Whether the copy will be made if it is allowed. If so, the node records the release first."""
     sealed: bool = False
-    """The file that would be copied is sealed. Otherwise a version that policy seals is not copied."""
+    """Whether the file to be copied is sealed. If not, a version that the policy seals is not copied."""
 
 
 def copy_codes(causes: Iterable[TermForm]) -> list[str]:
@@ -54,7 +54,7 @@ def copy_codes(causes: Iterable[TermForm]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class ApprovedCopy:
-    """A recipient, and the id and the digest of a version that is approved for it."""
+    """A recipient, and the ID and digest of a version that is approved for that recipient."""
 
     to: str
     version: str
@@ -63,10 +63,10 @@ class ApprovedCopy:
 
 @dataclass(frozen=True, slots=True)
 class KeptResults:
-    """The versions of one partition that a store keeps, because a release asks for the approval of each version.
+    """The versions of one partition that a store retains because a release requires approval of each version.
 
-    `version` is the id of the newest version. `digests` are those of the versions that wait or were copied last.
-    `approved` has the newest version first.
+    `version` is the latest version's ID. `digests` identifies the versions that are waiting or were most recently
+    copied. `approved` is sorted newest first.
     """
 
     asset: str
@@ -78,11 +78,11 @@ class KeptResults:
 
 @dataclass(frozen=True, slots=True)
 class OldVersion:
-    """An own version that a withdrawal has put out of date.
+    """One of your organization's versions that is out of date because of a withdrawal.
 
-    `is_deleted`: its deletion in the place that was asked for is on record. `may_be_replaced`: its asset may have been
-    written since without a record. `copied_to`: the members, or `*`, whose locations got a copy by the node's records.
-    `media_type` tells a file from a table in a database.
+    `is_deleted` is true if its deletion from the requested location was recorded. `may_be_replaced` is true if its
+    asset may have been overwritten without a record. `copied_to` lists the members (or `*`) that received a copy
+    according to the node's records. `media_type` distinguishes a file from a database table.
     """
 
     asset: str
@@ -98,7 +98,7 @@ class OldVersion:
 
 @dataclass(frozen=True, slots=True)
 class DeletionForm:
-    """A store has deleted `files` files of a version that is out of date, and has none left in a place."""
+    """A report that a store deleted `files` files of an out-of-date version and has none left in that location."""
 
     actuation: str
     place: Literal["exchange", "store"]
@@ -107,20 +107,20 @@ class DeletionForm:
 
 @dataclass(frozen=True, slots=True)
 class DeletionAnswer:
-    """The ids of the new records, one for each coalition. There are none if they would say nothing new."""
+    """The IDs of the new records, one per coalition. Empty if there was nothing new to record."""
 
     records: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class ReleaseAnswer:
-    """Whether the member may get the copy now.
+    """Whether the member may receive the copy now.
 
-    `approvals` are the classes of authority whose approvals policy asks for, given or not. `withheld` are the data
-    classes of the version that policy does not release to the member. `causes` says what is missing, and what helps.
-    `record` is the id of the record of the release, if there is one. `sidecar` belongs beside a copy that is made
-    now, in base64. `kept` is as `digests` of `KeptResults`; if it is null, the store changes nothing. `old` is the
-    version before, if the store is to delete its copy.
+    `approvals` lists the authority classes whose approval the policy requires, whether or not they have approved.
+    `withheld` lists the version's data classes that the policy does not release to the member. `causes` explains what
+    is missing and how to resolve it. `record` is the ID of the release record, if any. `sidecar` is the base64-encoded
+    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `KeptResults`; if it
+    is null, the store changes nothing. `old` is the previous version, if the store should delete its copy.
     """
 
     allowed: bool
@@ -131,23 +131,23 @@ class ReleaseAnswer:
     sidecar: str = ""
     kept: list[str] | None = None
     each_version: bool = False
-    """Whether the copy needs an approval of the version itself."""
+    """Whether this specific version must be approved before it is copied."""
     old: OldVersion | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DraftForm:
-    """The policies of a draft, and its taxonomy. They take the place of those in force while the node judges."""
+    """Draft policies and a draft taxonomy, which replace the active ones during the evaluation."""
 
     policies: list[str]
     """The body of each policy, in base64."""
     taxonomy: str = ""
-    """The body of the taxonomy, in base64. If it is empty, the taxonomy in force stays."""
+    """The body of the taxonomy, in base64. If empty, the active taxonomy is used."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepTrialForm:
-    """A step to explain under a draft."""
+    """A step to explain under draft policies."""
 
     draft: DraftForm
     step: StepForm
@@ -155,42 +155,42 @@ class StepTrialForm:
 
 @dataclass(frozen=True, slots=True)
 class DecisionTrialForm:
-    """Past decisions to judge again under a draft: those before `before`, and not older than `since`."""
+    """The past decisions to re-evaluate under draft policies, from `since` up to `before`."""
 
     draft: DraftForm
     since: int = 0
-    """Seconds since 1970."""
+    """The start of the period, in Unix seconds."""
     before: str = ""
-    """`next` of the page before; empty for the newest decisions."""
+    """The `next` value from the previous page. Leave it empty to get the most recent decisions."""
 
 
 @dataclass(frozen=True, slots=True)
 class OtherDecision:
-    """An output of a past decision that would have been decided otherwise."""
+    """An output for which a past decision would have been different."""
 
     decision: str
-    """The id of the permit or refusal."""
+    """The ID of the permit or refusal."""
     at: int
     member: str
-    """The organization that asked."""
+    """The organization that submitted the request."""
     asset: str
     decided: str
-    """The mode that was voted, such as `execute`."""
+    """The outcome that was voted, such as `execute`."""
     foreseen: str
-    """The mode under the draft; `ungoverned` if it covers nothing that the step makes or reads."""
+    """The outcome under the draft, or `ungoverned` if the draft covers nothing that the step reads or writes."""
     causes: list[TermForm] = field(default_factory=list[TermForm])
     """Causes and obligations that the draft adds."""
     causes_gone: list[TermForm] = field(default_factory=list[TermForm])
-    """Causes and obligations that the draft takes away."""
+    """Causes and obligations that the draft removes."""
     columns_lost: list[str] = field(default_factory=list[str])
     """Columns that only the draft withholds."""
     columns_gained: list[str] = field(default_factory=list[str])
-    """Columns that were withheld, and that the draft allows."""
+    """Columns that were withheld but that the draft allows."""
 
 
 @dataclass(frozen=True, slots=True)
 class UnjudgedDecision:
-    """A past decision that cannot be judged again here."""
+    """A past decision that this node cannot re-evaluate."""
 
     decision: str
     code: str
@@ -199,36 +199,36 @@ class UnjudgedDecision:
 
 @dataclass(frozen=True, slots=True)
 class OutdatedAsset:
-    """An asset of this organization that was made or copied under a policy that allowed more."""
+    """One of your organization's assets that was materialized or copied under a more permissive policy."""
 
     asset: str
     columns: list[str]
-    """The columns that its newest versions hold, and that the policies withhold. Copies at partners hold them, too."""
+    """The columns in its latest versions that the policies withhold. Partners' copies contain them too."""
     members: list[str]
-    """The partners that have a copy, and to which no release of the policies gives the data."""
+    """The partners that have a copy but that no release in the policies covers."""
     orchestrator: str = ""
-    """The program that made it, such as `dagster`."""
+    """The program that materialized it, such as `dagster`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DecisionTrialAnswer:
-    """A page of past decisions, judged again."""
+    """A page of re-evaluated past decisions."""
 
     judged: int
     others: list[OtherDecision] = field(default_factory=list[OtherDecision])
     unjudged: list[UnjudgedDecision] = field(default_factory=list[UnjudgedDecision])
     next: str = ""
-    """The beginning of the next page; empty at the end."""
+    """The cursor for the next page. Empty on the last page."""
     outdated: list[OutdatedAsset] = field(default_factory=list[OutdatedAsset])
-    """On the first page, this organization's assets that the draft does not allow as they are."""
+    """On the first page, your organization's existing assets that do not comply with the draft."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProposalForm:
-    """The draft of an epoch, in base64, with the signatures that it has so far.
+    """A base64-encoded draft epoch, with the signatures collected so far.
 
-    `records` are the policies and the taxonomy that it names, and the certificates of newcomers. `until` is the time at
-    which the proposal ends; 0 for 30 days after the drafting. `reason` is a code that the members see.
+    `records` contains the policies and taxonomy that it references, and the certificates of new members. `until` is
+    when the proposal expires, or 0 for 30 days after it was drafted. `reason` is a code that is shown to the members.
     """
 
     draft: str
@@ -239,19 +239,19 @@ class ProposalForm:
 
 @dataclass(frozen=True, slots=True)
 class InvitationForm:
-    """An invitation for which `comity coalition invite` waits in the node directory."""
+    """An invitation that `comity coalition invite` is waiting on in the node directory."""
 
     key: str
-    """The public transport key that derives from the secret of the code."""
+    """The public transport key derived from the invitation code's secret."""
     until: int
     """When the code expires."""
     coalition: str = ""
-    """The id of the coalition; empty for a new one."""
+    """The ID of the coalition. Empty for a new coalition."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeclineForm:
-    """The id of a proposal that this organization withdraws, or declines if another member has made it."""
+    """The ID of a proposal to withdraw, or to decline if another member proposed it."""
 
     draft: str
     reason: str = ""

@@ -23,47 +23,50 @@ _Pairs: TypeAlias = list[tuple[Heading, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """The fresh X25519 key of a step's process, for which keys are wrapped."""
+    """A step's ephemeral X25519 public key, with which keys are encrypted for it."""
 
     key: bytes
     signature: bytes = b""
-    """The signature of the attested context over the key. From tier 2 on, no key is given without it."""
+    """The attested process's signature over the key. Required at tier 2 and above."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeysForm:
-    """The keys of some inputs of a permitted step, or of one own version that a check reads."""
+    """A request for the keys to a permitted step's inputs, or to one of your own versions that a check reads."""
 
     recipient: Recipient
     intent: str = ""
     assets: list[str] = field(default_factory=list[str])
-    """The inputs, by their names or whole ids."""
+    """The inputs, by name or fully qualified ID."""
     to_check: str = ""
-    """The id of a version, instead of an intent."""
+    """The ID of a version, instead of an intent."""
     own: bool = False
-    """Whether the step wants its own key, for values that pass between its processes. It opens no version."""
+    """Whether the step needs its own key for values passed between its processes. That key cannot decrypt any version.
+    """
     permit: str = ""
-    """The permit that the step knows. If the intent has another one by now, the step has to read that first."""
+    """The permit that the step has. If the intent now has a different permit, the step must fetch that one first."""
     same_bytes_in: str | None = None
-    """A partition whose file no key has fitted. The step then gets the keys of other files with the same plaintext."""
+    """A partition whose file could not be decrypted with any key. The step then gets the keys of other files with the
+    same plaintext.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class KeysAnswer:
-    """The keys that were given. Each giving is on disk at the writer's node."""
+    """The keys that were provided. The writer's node has recorded each key release on disk."""
 
     wrapped: list[bytes] = field(default_factory=list[bytes], repr=False)
     waits_for: list[str] = field(default_factory=list[str])
-    """The writers that have not answered. Ask again."""
+    """The writers that have not responded. Retry the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class SealedVersions:
-    """The ids of versions. The answer has those of this organization that a policy seals."""
+    """Version IDs. The response lists your organization's versions that a policy seals."""
 
     versions: list[str]
     unknown: list[str] = field(default_factory=list[str])
-    """In the answer: those of which the node has no record."""
+    """In the response, the versions that the node has no record of."""
 
 
 def ciphers(module: str = "cobblestone") -> Any:

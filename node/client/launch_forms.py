@@ -33,23 +33,23 @@ _NAMESPACE: Final = uuid.uuid5(uuid.NAMESPACE_URL, "urn:comity:continued-run")
 
 @dataclass(frozen=True, slots=True)
 class LaunchedStep:
-    """One step of a run that is to be launched: the fields of a `StepForm` that differ between the steps of a run."""
+    """A step in a run to be launched, with the `StepForm` fields that differ between the run's steps."""
 
     step: str
     outputs: list[OutputForm]
     inputs: list[InputForm] = field(default_factory=list[InputForm])
     together: bool = False
     purpose: str = ""
-    """The purpose of the step, if it is not that of the run."""
+    """The step's purpose, if it differs from the run's."""
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchForm:
-    """A run that is to be launched.
+    """A run to be launched.
 
-    All inputs of `steps` exist. The node files their intents, and finds them again when the steps submit their own.
-    `later` are steps that read outputs of the same run. The node cannot ask for them yet, and only explains them.
-    Each has the inputs that it gets from outside the run.
+    `steps` lists the steps whose inputs all exist. The node submits their intents now, and reuses them when the steps
+    run. `later` lists the steps that read outputs of the same run, each with only its inputs from outside the run. The
+    node cannot request votes on those steps yet, so it only predicts their decisions.
     """
 
     orchestrator: str
@@ -69,21 +69,23 @@ class LaunchForm:
     configuration: str = ""
     going: list[str] = field(default_factory=list[str])
     recurring: bool = False
-    """Whether a schedule, a sensor or a condition started the run. The node then does not ask again at once for
-    refused work. If another run already waits for the same work, this run does not wait for it too."""
+    """Whether a schedule, sensor, or automation condition started the run. If so, the node does not immediately
+    resubmit refused work, and this run is not held if another run is already waiting for the same work.
+    """
     holds: bool = False
-    """Whether the launcher keeps the run while something is undecided. The node then remembers the run until it
-    hears of its end."""
+    """Whether the launcher holds the run while a decision is pending. If so, the node tracks the run until it is told
+    that the run has ended.
+    """
     wait_s: float = 0.0
     sources: SourcesForm | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchAnswer:
-    """The state of the steps of a run: `steps` and `later`, in the order of the form.
+    """The status of a run's `steps` and `later` steps, in the same order as in the request.
 
-    `held_already` is another run that waits for the same work. Only a recurring run gets it: it must not be held as
-    well.
+    `held_already` is another run that is waiting for the same work. It is set only for a recurring run, which must then
+    not be held too.
     """
 
     steps: list[StepAnswer]
@@ -93,43 +95,43 @@ class LaunchAnswer:
 
 @dataclass(frozen=True, slots=True)
 class RunStanding:
-    """The state of a run that was not launched yet.
+    """The status of a run that has not been launched yet.
 
-    `standing` is one of these:
+    `standing` is one of the following:
 
-    - `waits`: something is undecided.
-    - `decided`: everything is decided.
-    - `ready`: a missing input has arrived, or an input has a newer version. Ask for the run again.
-    - `withdrawn`: somebody withdrew an intent that the run waits for.
-    - `unknown`: the node does not know the run.
+    - `waits`: a decision is pending.
+    - `decided`: all decisions have been made.
+    - `ready`: a missing input is now available, or an input has a newer version. Submit the run again.
+    - `withdrawn`: an intent that the run is waiting for was withdrawn.
+    - `unknown`: the node has no record of the run.
     """
 
     run: str
     standing: Literal["waits", "decided", "ready", "withdrawn", "unknown"]
     steps: dict[str, StepAnswer] = field(default_factory=dict[str, StepAnswer])
-    """By the name of the step. If the node cannot ask for a step yet, the step has no intent, and its causes say
-    why."""
+    """The steps, keyed by name. A step that cannot be submitted yet has no intent, and its causes explain why."""
     ticket: str = ""
-    """The launch ticket that a person has signed for this run while it was held, in base64. Ask again with it."""
+    """The base64-encoded launch ticket that a person signed while the run was held. Resubmit the run with this ticket.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class StandingsForm:
-    """Held runs, at most `RUNS_ASKED_MAX`."""
+    """The held runs to look up, at most `RUNS_ASKED_MAX`."""
 
     runs: list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class EndedRunForm:
-    """A held run that will not go on, because it was cancelled or held for too long."""
+    """A held run that will not continue, because it was canceled or held for too long."""
 
     run: str
 
 
 @dataclass(frozen=True, slots=True)
 class EndedRunAnswer:
-    """The intents that were withdrawn with the run. No other run waits for them."""
+    """The intents that were withdrawn with the run because no other run is waiting for them."""
 
     withdrawn: list[str]
 

@@ -16,40 +16,42 @@ LOOKED: Final = "looked"
 
 @dataclass(frozen=True, slots=True)
 class LookForm:
-    """The request for a look."""
+    """A request to preview a result's rows."""
 
     record: str
-    """An observation with the claim `looked`, which the person has just signed, in base64. It is good for one look."""
+    """A base64-encoded observation with the claim `looked`, which the person has just signed. It is valid for one
+    preview.
+    """
 
 
 class ResultDetails(TypedDict):
-    """A version whose copies need an approval of their own, by the records."""
+    """A version that needs its own approval before it is copied, as described by the records."""
 
     version: str
-    """The id of its materialization record."""
+    """The ID of its materialization record."""
     digest: str
     """The digest of its content."""
     facts: list[RequestFact]
-    """The facts that the web page shows."""
+    """The facts that the web UI shows."""
     ended: str
-    """Why its rows are not shown any more; empty if they are."""
+    """Why its rows can no longer be viewed. Empty if they can."""
 
 
 class LookPart(msgspec.Struct):
-    """One part of a look: sentences, and a table of texts."""
+    """One section of a preview, consisting of notes and a table of strings."""
 
     name: str
-    """`columns`, `rows`, `groups` or `changes`; or `file` if the result is not a table."""
+    """`columns`, `rows`, `groups`, or `changes`; or `file` if the result is not a table."""
     title: str
     """The heading."""
     notes: list[str] = []
-    """Sentences for people. They say what is left out."""
+    """Notes that explain what is omitted."""
     columns: list[str] = []
-    """The headings of the table."""
+    """The table's column headings."""
     rows: list[list[str | None]] = []
     """The rows of the table. A missing value is null."""
     counts: dict[str, int] = {}
-    """The numbers that were counted: `rows`, `groups`, `added` and `removed`."""
+    """The counts: `rows`, `groups`, `added`, and `removed`."""
 
 
 class Stored(msgspec.Struct, frozen=True):

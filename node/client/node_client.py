@@ -165,10 +165,10 @@ T = TypeVar("T")
 
 
 class NodeClient:
-    """A synchronous client of one node. It has the role of its token. Several threads can use it.
+    """A synchronous, thread-safe client for one node. Its token determines its role.
 
-    Every method raises a `NodeError`. Its class says whether the connection, the token, the form or a decision is
-    the problem.
+    Every method raises a `NodeError` on failure. The subclass indicates whether the problem is the connection, the
+    token, the request, or a decision.
     """
 
     def __init__(self, socket_path: Path | str, token: str, timeout_s: float = TIMEOUT_S) -> None:
@@ -188,10 +188,10 @@ class NodeClient:
 
     @classmethod
     def of_home(cls, home: Path | str, role: Role = "bridge", timeout_s: float = TIMEOUT_S) -> NodeClient:
-        """A client of the node whose directory is `home`.
+        """Create a client for the node in the node directory `home`.
 
         Raises:
-            ConfigError: the home has no readable token for the role.
+            ConfigError: the node directory has no readable token for the role.
         """
         path = Path(home) / _TOKENS_NAME / role
         if role == "reader" and not path.exists() and path.with_name("operator").exists():
@@ -237,10 +237,10 @@ class NodeClient:
 
     @classmethod
     def of_worker(cls, access: WorkerAccess, timeout_s: float = WORKER_TIMEOUT_S) -> NodeClient:
-        """A client that reaches the node over TLS with a worker's token. It may do what the bridge may.
+        """Create a client that connects over TLS with a worker token. It can do whatever the `bridge` role can.
 
         Raises:
-            ConfigError: address, token or certificate is not what it has to be.
+            ConfigError: the address, token, or certificate is invalid.
         """
         address = access.address()
         client = cls(Path(), access.token, timeout_s)
@@ -248,14 +248,14 @@ class NodeClient:
         return client
 
     def within(self, coalition: str) -> NodeClient:
-        """A client that means one of the node's coalitions, by its name or its id. It never chooses who decides."""
+        """Return a client scoped to one coalition, by name or ID. This never affects who decides on a step."""
         client = copy.copy(self)
         client._coalition = coalition  # noqa: SLF001  # an object of this class
         return client
 
     @property
     def is_worker(self) -> bool:
-        """Whether the client reaches the node over TLS, with a worker's token."""
+        """Whether the client connects to the node over TLS with a worker token."""
         return isinstance(self._address, TlsAddress)
 
     def __repr__(self) -> str:
@@ -264,90 +264,90 @@ class NodeClient:
     # Bridge
 
     def submit_step(self, form: StepForm) -> StepAnswer:
-        """Submit a step's intent, or find it again. This waits up to `form.wait_s` seconds for a decision."""
+        """Submit a step's intent, or reuse a matching one. Wait up to `form.wait_s` seconds for a decision."""
         from comity.node.client.forms import StepAnswer
 
         return self._post("/v1/steps", form, StepAnswer, wait_s=form.wait_s)
 
     def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
-        """The state of an intent. This waits up to `wait_s` seconds until the step can go on or has ended."""
+        """Get an intent's status, waiting up to `wait_s` seconds for the step to be able to proceed or to end."""
         from comity.node.client.forms import StepAnswer
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepAnswer, wait_s=wait_s)
 
     def compared_columns(self, intent: str) -> ComparedColumns:
-        """The classed columns of a permitted step's inputs."""
+        """Get the classified columns of a permitted step's inputs."""
         from comity.node.client.column_forms import ComparedColumns
 
         return self._get(f"/v1/steps/{_quoted(intent)}/columns", ComparedColumns)
 
     def contact_columns(self, form: ContactColumns) -> ContactColumns:
-        """Name the columns of an output in audit mode whose values look personal."""
+        """Report which columns of an output in audit mode appear to contain personal data."""
         from comity.node.client.column_forms import ContactColumns
 
         return self._post("/v1/contact-columns", form, ContactColumns)
 
     def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
-        """Note the columns that a step has returned for an export."""
+        """Report the columns that a step returned for an export."""
         from comity.node.client.export_forms import ReturnedColumns
 
         return self._post("/v1/returned-columns", form, ReturnedColumns)
 
     def endings(self) -> list[Ending]:
-        """The organization's certificates, credentials and other things that end, and have no successor."""
+        """List your organization's certificates, credentials, and other expiring items that were not renewed."""
         from comity.node.client.ending_forms import Ending
 
         return self._get("/v1/endings", list[Ending])
 
     def exports(self) -> Exports:
-        """The own exports with their kept, replaced, withheld and undecided columns."""
+        """List your organization's exports with their kept, masked, withheld, and undecided columns."""
         from comity.node.client.export_forms import Exports
 
         return self._get("/v1/exports", Exports)
 
     def read(self, form: ReadForm) -> ReadAnswer:
-        """Have the node verify an input's bytes before you deserialise them."""
+        """Have the node verify an input's bytes before you deserialize them."""
         from comity.node.client.forms import ReadAnswer
 
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadAnswer)
 
     def launch(self, form: LaunchForm) -> LaunchAnswer:
-        """Ask for the steps of a run before it is launched. This waits up to `form.wait_s` seconds for decisions."""
+        """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
         from comity.node.client.launch_forms import LaunchAnswer
 
         return self._post("/v1/launches", form, LaunchAnswer, wait_s=form.wait_s)
 
     def standings(self, form: StandingsForm) -> list[RunStanding]:
-        """The state of held runs."""
+        """Get the status of held runs."""
         from comity.node.client.launch_forms import RunStanding
 
         return self._post("/v1/launches/standings", form, list[RunStanding])
 
     def held_runs(self) -> list[str]:
-        """The runs that the node remembers as held, at most `RUNS_ASKED_MAX`."""
+        """List the runs that the node is tracking as held, up to `RUNS_ASKED_MAX`."""
         return self._get("/v1/launches/held", list[str])
 
     def end_run(self, form: EndedRunForm) -> EndedRunAnswer:
-        """Tell the node that a held run will not go on. The answer names the intents that were withdrawn with it."""
+        """Tell the node that a held run will not continue. Return the intents that were withdrawn with it."""
         from comity.node.client.launch_forms import EndedRunAnswer
 
         return self._post("/v1/launches/ended", form, EndedRunAnswer)
 
     def start(self, form: StartForm) -> StartAnswer:
-        """Begin the work on one output. Raises `NotPermittedError` if the permit no longer allows it."""
+        """Start work on an output. Raise `NotPermittedError` if the permit no longer allows it."""
         from comity.node.client.forms import StartAnswer
 
         return self._post("/v1/starts", form, StartAnswer)
 
     def actuate(self, form: ActuationForm) -> ActuationAnswer:
-        """Record a result. The answer has the sidecar to store beside it."""
+        """Record a materialized output. The response contains the sidecar to store next to it."""
         from comity.node.client.forms import ActuationAnswer
 
         return self._post("/v1/actuations", form, ActuationAnswer)
 
     def discard(self, form: DiscardForm) -> DiscardAnswer:
-        """Record a staged result that is not promoted, and why."""
+        """Record that a staged result was discarded, and why."""
         from comity.node.client.forms import DiscardAnswer
 
         return self._post("/v1/discards", form, DiscardAnswer)
@@ -359,55 +359,55 @@ class NodeClient:
         return self._post("/v1/checks", form, CheckAnswer)
 
     def published(self, form: PublishedForm) -> GovernanceForm:
-        """Record that partners get a copy of a version. The answer is the governance state of the version."""
+        """Record that a version is being copied to partners, and return its governance state."""
         from comity.node.client.forms import GovernanceForm
 
         return self._post("/v1/publications", form, GovernanceForm)
 
     def refused(self, form: RefusalForm) -> RefusalAnswer:
-        """Say why the bridge has refused a step by itself, for `why`."""
+        """Report why the pipeline integration refused a step without a vote, so that `why` can show it."""
         from comity.node.client.forms import RefusalAnswer
 
         return self._post("/v1/refusals", form, RefusalAnswer)
 
     def table_read(self, form: TableReadForm) -> TableReadAnswer:
-        """The governed assets in a table that a step has not declared."""
+        """Find the governed assets stored in a table that a step reads without declaring it."""
         from comity.node.client.forms import TableReadAnswer
 
         return self._post("/v1/table-reads", form, TableReadAnswer)
 
     def failed(self, form: FailureForm) -> FailureAnswer:
-        """Say that work has failed without a result, for OpenLineage."""
+        """Report that a step failed without a result, for OpenLineage."""
         from comity.node.client.forms import FailureAnswer
 
         return self._post("/v1/failures", form, FailureAnswer)
 
     def keys(self, form: KeysForm) -> KeysAnswer:
-        """The keys of sealed inputs. The node asks their writers."""
+        """Get the keys for sealed inputs. The node requests them from the members that wrote the inputs."""
         from comity.node.client.key_forms import KeysAnswer
 
         return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
 
     def sealed_versions(self, versions: list[str]) -> SealedVersions:
-        """Those of some versions of this organization that a policy seals."""
+        """Check which of the given versions from your organization must be sealed."""
         from comity.node.client.key_forms import SealedVersions
 
         return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
-        """Whether policy lets a member get a copy of a version of this organization."""
+        """Check whether the policy allows a member to receive a copy of one of your organization's versions."""
         from comity.node.client.governance_forms import ReleaseAnswer
 
         return self._post("/v1/releases", form, ReleaseAnswer)
 
     def kept_results(self) -> list[KeptResults]:
-        """The versions that stores keep for an approval of each version, and those that are approved."""
+        """List the versions that stores must retain for per-version approval, and those that are approved."""
         from comity.node.client.governance_forms import KeptResults
 
         return self._get("/v1/kept-results", list[KeptResults])
 
     def out_of_date(self, place: Literal["exchange", "store"]) -> list[OldVersion]:
-        """The own versions that are out of date. For the exchange, only those whose copies are to be deleted."""
+        """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
         from comity.node.client.governance_forms import OldVersion
 
         old: list[OldVersion] = []
@@ -418,16 +418,16 @@ class NodeClient:
         return old
 
     def deleted(self, form: DeletionForm) -> DeletionAnswer:
-        """Have the node sign that a store has no file left of a version that is out of date."""
+        """Have the node sign a record stating that a store has no files left for an out-of-date version."""
         from comity.node.client.governance_forms import DeletionAnswer
 
         return self._post("/v1/deletions", form, DeletionAnswer)
 
     def explain(self, form: StepForm, tier: int | None = None) -> ExplainAnswer:
-        """What would be decided of a step. Nothing is submitted.
+        """Predict the decision on a step without submitting it.
 
-        `tier` is the trust tier to suppose, from 0 to 3. None supposes that of a governed step, or of the form's
-        context.
+        `tier` is the trust tier to assume, from 0 to 3. If it is None, the node uses the tier of the request's context
+        or, if there is none, the tier of a governed step.
         """
         from comity.node.client.forms import ExplainAnswer
 
@@ -435,17 +435,17 @@ class NodeClient:
         return self._post(f"/v1/explanations{query}", form, ExplainAnswer)
 
     def governed_assets(self) -> GovernedForm:
-        """The assets that signed policy covers, and those in audit mode."""
+        """List the assets that are covered by a signed policy, and those that are in audit mode."""
         from comity.node.client.governance_forms import GovernedForm
 
         return self._get("/v1/governed-assets", GovernedForm)
 
     def partner_assets(self, *, out_of_date: bool = False, complete: bool = False) -> list[PartnerAsset]:
-        """List the assets that partners publish or share, as this node has verified them.
+        """List the assets that partners publish or share, as verified by this node.
 
         Args:
-            out_of_date: include versions that a withdrawal has reached.
-            complete: include versions that no step can read for another reason, each with its `problem`.
+            out_of_date: include versions that are out of date because of a withdrawal.
+            complete: include versions that no step can read for any other reason, each with its `problem`.
         """
         from comity.node.client.forms import PartnerAsset
 
@@ -456,92 +456,92 @@ class NodeClient:
     # Reader
 
     def status(self) -> NodeStatus:
-        """The state of the node, as `comity node status` shows it."""
+        """Get the node's status, as shown by `comity node status`."""
         return self._json("/v1/status")
 
     def coalition(self) -> Coalition:
-        """The coalition, as `comity coalition show` shows it."""
+        """Get the coalition's members and policies, as shown by `comity coalition show`."""
         return self._json("/v1/coalition")
 
     def listed(self, name: ListName, chosen: Selection) -> Listed:
-        """One page of a list, with the chosen entries. `chosen.before` takes `Listed.next` for the next page."""
+        """Get one filtered page of a list. For the next page, pass `Listed.next` as `chosen.before`."""
         from comity.node.client.selections import LEFT_OUT, NEXT, Listed
 
         answer, headers = self._answered("GET", f"/v1/{name}{chosen.query()}", None)
         return Listed(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
 
     def credentials(self) -> list[CredentialEntry]:
-        """The first page of the credentials."""
+        """Get the first page of credentials."""
         return self._json("/v1/credentials")
 
     def revocations(self) -> list[RevocationEntry]:
-        """The newest revocations first, each with the members that have acknowledged it."""
+        """List revocations, newest first, each with the members that have acknowledged it."""
         return self._json("/v1/revocations")
 
     def intents(self) -> list[IntentSummary]:
-        """The first page of the intents."""
+        """Get the first page of intents."""
         return self._json("/v1/intents")
 
     def intent(self, intent: str) -> IntentDetails:
-        """One intent, by its id."""
+        """Get an intent by ID."""
         return self._json(f"/v1/intents/{_quoted(intent)}")
 
     def code(self, form: CodeForm, *, keep: bool = False) -> list[CodeLook]:
-        """The authors and reviews of some code. With `keep`, which is for operators, the node keeps its lists."""
+        """Get the authors and reviews of code. With `keep` (operators only), the node stores the file lists."""
         return self._json("/v1/code/files" if keep else "/v1/code", form)
 
     def code_statements(self) -> list[CodeStatement]:
-        """The newest statements about code."""
+        """List recent code authorship and review statements."""
         return self._json("/v1/code/statements")
 
     def decisions(self) -> list[DecisionSummary]:
-        """The first page of the decisions."""
+        """Get the first page of decisions."""
         return self._json("/v1/decisions")
 
     def decision(self, decision: str) -> DecisionDetails:
-        """One decision, by its id."""
+        """Get a decision by ID."""
         return self._json(f"/v1/decisions/{_quoted(decision)}")
 
     def workings(self, named: str) -> DecisionWorkings:
-        """How the votes of a decision came about, judged again. You can also name an intent or one vote."""
+        """Re-evaluate the votes on a decision or intent, or a single vote, and return the evaluation traces."""
         return self._json(f"/v1/workings/{_quoted(named)}")
 
     def waiting(self) -> list[WaitingIntent]:
-        """The first page of the intents that wait for something."""
+        """Get the first page of waiting intents."""
         return self._json("/v1/waiting")
 
     def lineage(
         self, asset: str, partition: str | None = None, chosen: Selection | None = None
     ) -> Lineage | PartitionList:
-        """The lineage of a version; for an asset with several partitions their list, if none is named.
+        """Get a version's lineage. If the asset has several partitions and none is specified, list them instead.
 
         Args:
-            chosen: the versions that are wanted, a page at a time, the newest first.
+            chosen: filters and paginates the versions, newest first.
         """
         queries = [_partition_query(partition), chosen.query() if chosen is not None else ""]
         query = "?" + "&".join(part[1:] for part in queries if part)
         return self._json(f"/v1/lineage/{_quoted(asset, safe='/')}{query}")
 
     def bundle(self, target: str, partition: str | None = None) -> bytes:
-        """A bundle that anybody can verify, as bytes."""
+        """Export a bundle that anyone can verify offline, as bytes."""
         path = f"/v1/bundles/{_quoted(target, safe='/')}{_partition_query(partition)}"
         return self._exchange("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
 
     def why(self, name: str, column: str = "") -> Reasons:
-        """The intents behind a run, an asset, a column of an asset or an id, each with its decision and its work."""
+        """Get the intents for a run, asset, column, or ID, each with its decision and the resulting work."""
         query = f"?column={_quoted(column)}" if column else ""
         return self._json(f"/v1/why/{_quoted(name, safe='/')}{query}")
 
     def uses(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetUses:
-        """The uses of an asset in a time, with their purposes, and the copies that partners got."""
+        """List an asset's uses during a period, their purposes, and the copies that partners received."""
         return self._json(f"/v1/uses/{_quoted(asset, safe='/')}?since={since}&before={before}")
 
     def result(self, name: str) -> ResultDetails:
-        """The facts of a result that waits, by the id of its version, or of an asset's newest version."""
+        """Get the details of a result awaiting approval, by version ID or, for the latest version, by asset."""
         return self._json(f"/v1/results/{_quoted(name, safe='/')}")
 
     def look(self, record: bytes) -> list[LookPart]:
-        """The rows of a result, for a request that a person has just signed. This needs the operator's token."""
+        """Preview a result's rows with a request that a person has just signed. Requires the operator token."""
         from comity.node.client.look_forms import LookForm, LookPart
 
         return self._post(
@@ -549,16 +549,16 @@ class NodeClient:
         )
 
     def made_from(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetsMade:
-        """The assets that were made from an asset in a time, directly or through several steps."""
+        """List the assets derived from an asset during a period, directly or indirectly."""
         return self._json(f"/v1/made-from/{_quoted(asset, safe='/')}?since={since}&before={before}")
 
     def observations(self, pattern: str = "", since: int = 0) -> ObservationReport:
-        """How steps in audit mode would have been decided, of assets that match, and seen since a time."""
+        """Get the decisions that steps in audit mode would have received, filtered by asset and start time."""
         query = urllib.parse.urlencode({"pattern": pattern, "since": since})
         return self._json(f"/v1/observations?{query}")
 
     def explain_under(self, draft: DraftForm, form: StepForm, tier: int | None = None) -> ExplainAnswer:
-        """Explain a step as if a draft of policies were in force. `tier` is as in `explain`."""
+        """Explain a step as if draft policies were active. `tier` is the same as in `explain`."""
         from comity.node.client.forms import ExplainAnswer
         from comity.node.client.governance_forms import StepTrialForm
 
@@ -566,87 +566,87 @@ class NodeClient:
         return self._post(f"/v1/policy-trials/explanations{query}", StepTrialForm(draft, form), ExplainAnswer)
 
     def try_decisions(self, form: DecisionTrialForm) -> DecisionTrialAnswer:
-        """Past decisions that would have been others if a draft of policies had been in force, a page at a time."""
+        """Get one page of the past decisions that would have been different under draft policies."""
         from comity.node.client.governance_forms import DecisionTrialAnswer
 
         return self._post("/v1/policy-trials/decisions", form, DecisionTrialAnswer)
 
     def owner_policies(self) -> list[OwnerPolicyEntry]:
-        """The owner policies that the node holds."""
+        """List the owner policies stored on the node."""
         return self._json("/v1/owner-policies")
 
     def transitions(self) -> list[TransitionEntry]:
-        """The first page of the transitions."""
+        """Get the first page of transitions."""
         return self._json("/v1/transitions")
 
     def releases(self) -> list[ReleaseEntry]:
-        """The agreements to copies for partners, and the copies that wait for one."""
+        """List approvals of copies for partners, and the copies that are awaiting approval."""
         return self._json("/v1/releases")
 
     def said_of_version(self, name: str, partition: str | None = None) -> VersionReports:
-        """The reports for and against a version. `name` is an asset or the id of an actuation."""
+        """List the positive and negative reports on a version. `name` is an asset or a materialization record ID."""
         return self._json(f"/v1/verifications/{_quoted(name, safe='/')}{_partition_query(partition)}")
 
     def ids(self, beginning: str) -> list[NamedRecord]:
-        """Records whose id begins with these digits, at most eight."""
+        """Find up to eight records by ID prefix."""
         return self._json(f"/v1/ids/{_quoted(beginning)}")
 
     def record(self, record: str) -> RecordDetails:
-        """One record, by its id."""
+        """Get a record by ID."""
         return self._json(f"/v1/records/{_quoted(record)}")
 
     def page_link(self) -> PageLink:
-        """A link that lets one browser into the web page, once, with the role of this client."""
+        """Create a single-use sign-in link for the web UI, with this client's role."""
         return self._json("/v1/page-links", {})
 
     # Operator
 
     def verify_version(self, form: VerificationForm) -> VerificationAnswer:
-        """Report what somebody found in a version. The node signs for the organization."""
+        """Publish a verification result for a version. The node signs it on behalf of your organization."""
         from comity.node.client.forms import VerificationAnswer
 
         return self._post("/v1/verifications", form, VerificationAnswer)
 
     def withdraw_verification(self, form: WithdrawalForm) -> WithdrawalAnswer:
-        """Withdraw a report of this node about a version."""
+        """Withdraw a report that this node published about a version."""
         from comity.node.client.forms import WithdrawalAnswer
 
         return self._post("/v1/verifications/withdrawals", form, WithdrawalAnswer)
 
     def withdraw_intent(self, form: WithdrawalForm) -> WithdrawalAnswer:
-        """Withdraw an undecided intent of this node."""
+        """Withdraw one of this node's undecided intents."""
         from comity.node.client.forms import WithdrawalAnswer
 
         return self._post("/v1/intents/withdrawals", form, WithdrawalAnswer)
 
     def withheld(self, asset: str = "", skip: int = 0) -> WithheldPage:
-        """The rows that obligations left out of this organization's tables, and their values, a page at a time."""
+        """Get one page of the rows that obligations removed from your organization's tables, with their values."""
         query = urllib.parse.urlencode({"asset": asset, "skip": skip})
         return self._json(f"/v1/withheld?{query}")
 
     def submit_record(self, record: bytes) -> TakenRecord:
-        """Hand in a signed record, such as an approval, a credential, a revocation or a policy."""
+        """Submit a signed record, such as an approval, credential, revocation, or policy."""
         body = {"record": base64.b64encode(record).decode("ascii")}
         return self._json("/v1/records", body)
 
     def departure(self, member: str) -> Departure:
-        """Return the effects on this organization if a member left."""
+        """Return the effects that a member's departure would have on your organization."""
         return self._json(f"/v1/departures/{_quoted(member)}")
 
     def proposals(self) -> list[EpochProposal]:
-        """The proposals of the next epoch, with who has signed them."""
+        """List the proposals for the next epoch and who has signed them."""
         return self._json("/v1/proposals")
 
     def propose(self, form: ProposalForm) -> EpochProposal:
-        """Propose the next epoch, or hand in more signatures for it."""
+        """Propose the next epoch, or submit more signatures for it."""
         return self._json("/v1/proposals", form)
 
     def withdraw_proposal(self, form: DeclineForm) -> EpochProposal:
-        """Withdraw a proposal of this organization, or decline one of another member."""
+        """Withdraw your organization's proposal, or decline another member's."""
         return self._json("/v1/proposals/withdrawals", form)
 
     def invite(self, form: InvitationForm) -> OpenedInvitation:
-        """Let the holder of a code reach this node. Only `comity coalition invite` can use it."""
+        """Allow the holder of an invitation code to connect. Only `comity coalition invite` can use this."""
         return self._json("/v1/invitations", form)
 
     def _get(self, path: str, answer: type[T], wait_s: float = 0.0) -> T:

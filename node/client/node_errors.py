@@ -12,11 +12,11 @@ from comity.protocol.errors import ComityError
 
 
 class NodeError(ComityError):
-    """The node gave no usable answer.
+    """The node did not return a usable response.
 
     Attributes:
-        code: a stable code; the node's own if it gave one.
-        hint: what to do about it.
+        code: a stable error code, which is the node's own code if it returned one.
+        hint: how to fix the problem.
     """
 
     default_code = "node_error"
@@ -34,13 +34,13 @@ class NodeError(ComityError):
 
 
 class NodeUnreachableError(NodeError):
-    """The connection to the node failed. This says nothing about the request; try again."""
+    """The connection to the node failed. This does not indicate a problem with the request, so you can retry."""
 
     default_code = "node_unreachable"
 
 
 class NodeNotRunningError(NodeUnreachableError):
-    """Nothing listens on the node's socket."""
+    """No process is listening on the node's socket."""
 
     default_code = "node_not_running"
 
@@ -50,33 +50,33 @@ class NodeStartingError(NodeNotRunningError):
 
 
 class NodeTimeoutError(NodeUnreachableError):
-    """The node did not answer in time."""
+    """The node did not respond in time."""
 
     default_code = "node_timeout"
 
 
 class NodeCertificateError(NodeError):
-    """The certificate at the node's address is not valid for it, so nothing was sent. Trying again does not help."""
+    """The node's TLS certificate could not be verified, so nothing was sent. Retrying will not help."""
 
     default_code = "node_certificate"
     retryable = False
 
 
 class TokenWrongError(NodeError):
-    """The node does not know the token."""
+    """The node does not recognize the token."""
 
     default_code = "token_wrong"
 
 
 class RoleForbiddenError(NodeError):
-    """The node knows the token, but its role may not do this."""
+    """The token is valid, but its role does not allow this operation."""
 
     default_code = "role_forbidden"
     retryable = False
 
 
 class NotAMemberError(NodeError):
-    """The node belongs to no coalition, or to another one than the request names."""
+    """The node is not in any coalition, or is not in the coalition specified in the request."""
 
     default_code = "not_a_member"
 
@@ -88,34 +88,34 @@ class NoQuorumError(NodeError):
 
 
 class NotFoundError(NodeError):
-    """The node does not hold it."""
+    """The requested item was not found on the node."""
 
     default_code = "not_found"
     retryable = False
 
 
 class FormInvalidError(NodeError):
-    """The node could not read the request: the versions differ, or a value is out of bounds."""
+    """The node could not parse the request, because of a version mismatch or an out-of-range value."""
 
     default_code = "form_invalid"
     retryable = False
 
 
 class NotPermittedError(NodeError):
-    """The request conflicts with a decision. Codes are `permit_expired`, `permit_used`, `adverse_held` and others."""
+    """The request conflicts with a decision. Codes include `permit_expired`, `permit_used`, and `adverse_held`."""
 
     default_code = "not_permitted"
     retryable = False
 
 
 class NodeFaultError(NodeError):
-    """The node failed at the request. Its log says why."""
+    """The node encountered an internal error. Check its log for details."""
 
     default_code = "node_fault"
 
 
 class AnswerInvalidError(NodeError):
-    """The answer is not what the API promises: malformed, incomplete or too large."""
+    """The response is malformed, incomplete, or too large."""
 
     default_code = "answer_invalid"
 

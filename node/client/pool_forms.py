@@ -14,93 +14,97 @@ SiteState: TypeAlias = AnswerState | Literal["offline"]
 
 @dataclass(frozen=True, slots=True)
 class OfferForm:
-    """A site's table for pooled queries. The node keeps it, and signs only the limits."""
+    """A table that a site offers for pooled queries. The node stores these details and signs only the limits."""
 
     table: str
     """The name of the table in the coalition's policy."""
     file: str = ""
-    """The absolute path of a CSV or Parquet file. With `asset`, it is a file of that asset."""
+    """The absolute path of a CSV or Parquet file. If `asset` is also set, this is a file of that asset."""
     asset: str = ""
-    """A governed asset of this organization."""
+    """One of your organization's governed assets."""
     columns: dict[str, str] = field(default_factory=dict[str, str])
-    """By column of the terms: the site's name for it."""
+    """The site's name for each column in the table definition."""
     values: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
-    """By column of the terms, and by the site's value: the value of the terms. An empty one is a missing value."""
+    """For each column in the table definition, a mapping from the site's values to the defined values. An empty string
+    means a missing value.
+    """
     lacks: list[str] = field(default_factory=list[str])
-    """The columns of the terms that the site does not offer."""
+    """The columns in the table definition that the site does not offer."""
     least_group: int = 0
-    """A larger least group than that of the terms."""
+    """A minimum group size that is larger than the one in the table definition."""
     approval: str = ""
-    """A class of authority that approves each answer."""
+    """An authority class that must approve each response."""
     askers: list[str] = field(default_factory=list[str])
-    """The only members that may ask."""
+    """The only members that may submit queries."""
     questions_per_day: int = 0
-    """A lower limit than that of the terms."""
+    """A daily query limit that is lower than the one in the table definition."""
     days: int = 365
-    """The days for which the offer holds."""
+    """The number of days for which the offer is valid."""
     encoding: str = ""
-    """The encoding of a CSV file that is not UTF-8. Without it, the node assumes CP1252, and says so."""
+    """The encoding of a CSV file that is not UTF-8. If omitted, the node assumes CP1252 and reports that assumption."""
     time_zone: str = ""
-    """The zone in which zoned times get their day. Without it, each time has the day that its file shows."""
+    """The time zone used to convert zoned timestamps to dates. If omitted, each timestamp keeps the date written in the
+    file.
+    """
     cut: bool = False
-    """Whether the offer makes a data cut: rows that the table gets later wait for the next offer."""
+    """Whether the offer makes a data cut, so that rows added later are excluded until the next offer."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfferChange:
-    """A change of the offer in force."""
+    """A change to the active offer."""
 
     table: str
     """The name of the table."""
     change: Literal["withdraw", "accept_loss"]
-    """Withdraw the offer, or accept that the memory of earlier answers is lost."""
+    """Whether to withdraw the offer or to accept that the history of earlier responses is lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfferEntry:
-    """An offer, as all members see it."""
+    """An offer, as seen by all members."""
 
     offer: str
-    """The id of its record."""
+    """The ID of its record."""
     site: str
-    """The member that offers."""
+    """The member that offers the table."""
     until: int
-    """When it ends."""
+    """When the offer expires."""
     least_group: int
-    """The fewest persons behind a figure."""
+    """The minimum number of people that an aggregate must be based on."""
     approvals: list[str]
-    """The classes of authority that approve each answer."""
+    """The authority classes that must approve each response."""
     askers: list[str]
-    """The only members that may ask; empty if the terms alone decide."""
+    """The only members that may submit queries. Empty if only the table definition restricts this."""
     lacks: list[str]
     """The columns that the site does not offer."""
     ended: str
-    """Why it is not in force; empty if it is."""
+    """Why the offer is not active. Empty if it is active."""
     loss_accepted: int = 0
-    """When the site last accepted the loss of its memory of earlier answers; 0 if it never has."""
+    """When the site last accepted the loss of its response history, or 0 if it never has."""
     cut: int = 0
-    """When the site made its data cut; 0 if new rows count at once."""
+    """When the site made its data cut, or 0 if new rows are included immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfferedTable:
-    """A table that a coalition's policy describes."""
+    """A table defined in a coalition's policy."""
 
     coalition: str
-    """The id of the coalition."""
+    """The ID of the coalition."""
     coalition_name: str
-    """Its name."""
+    """The coalition's name."""
     terms: Terms
-    """The terms."""
+    """The table definition."""
     offers: list[OfferEntry]
-    """The offers that are not withdrawn."""
+    """The offers that have not been withdrawn."""
     partners: list[str]
     """The other members of the coalition, with or without an offer."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnOffer:
-    """An offer of this organization, with the facts that only it has."""
+    """One of your organization's offers, including details that are not shared with other members."""
 
     table: str
     """The name of the table."""
@@ -109,126 +113,128 @@ class OwnOffer:
     source: str
     """The file or the asset."""
     entry: OfferEntry
-    """The offer as all members see it."""
+    """The offer as seen by all members."""
     problems: list[str]
-    """The things that keep the site from answering some or all questions, each with its remedy."""
+    """The problems that prevent the site from responding to some or all queries, each with its fix."""
     rows: int = 0
-    """The rows that the site's rules leave."""
+    """The number of rows that remain after the site's rules are applied."""
     persons: int = 0
-    """Their distinct persons."""
+    """The number of distinct people in those rows."""
     form: OfferForm | None = None
     """The options with which the table was offered."""
     assumptions: list[str] = field(default_factory=list[str])
-    """The code page and the time zone that the node has used for the table, each with the option for another."""
+    """The code page and time zone that the node assumed for the table, each with the option that overrides it."""
     waiting_rows: int = 0
-    """The rows that have come since the data cut."""
+    """The number of rows added since the data cut."""
     figures_held: dict[str, int] = field(default_factory=dict[str, int])
-    """By kind of figure: the independent figures that the memory holds."""
+    """The number of independent aggregates in the response history, keyed by kind of aggregate."""
     figures_max: int = 0
-    """The most figures of one kind that it holds."""
+    """The maximum number of aggregates of each kind that the response history can store."""
 
 
 @dataclass(frozen=True, slots=True)
 class QuestionForm:
-    """A question. If an equal one is still open, the node takes that."""
+    """A pooled query. If an identical query is still open, the node reuses it."""
 
     table: str
     """The name of the table."""
     sql: str
-    """One SELECT."""
+    """A single SELECT statement."""
     sites: list[str] = field(default_factory=list[str])
-    """The members to ask; by default all that offer the table."""
+    """The members to query. Defaults to all members that offer the table."""
     purpose: str = ""
-    """The purpose; by default that of the node, or the only one of the coalition."""
+    """The purpose. Defaults to the node's purpose, or to the coalition's purpose if it has only one."""
     credential: str = ""
-    """The id of a credential for automation; by default that of the node."""
+    """The ID of an automation credential. Defaults to the node's automation credential."""
 
 
 @dataclass(frozen=True, slots=True)
 class QuestionEntry:
-    """A question, and what this organization has done about it."""
+    """A pooled query, and how your organization has handled it."""
 
     question: str
-    """The id of its record."""
+    """The ID of its record."""
     coalition: str
-    """The id of the coalition."""
+    """The ID of the coalition."""
     coalition_name: str
-    """Its name."""
+    """The coalition's name."""
     at: int
-    """When it was asked."""
+    """When the query was submitted."""
     asker: str
-    """The member that has asked."""
+    """The member that submitted the query."""
     table: str
     """The name of the table."""
     sql: str
-    """Its text."""
+    """The query's SQL."""
     purpose: str
-    """Its purpose."""
+    """The query's purpose."""
     credential: str
-    """The id of the asker's credential."""
+    """The ID of the requester's credential."""
     sites: list[str]
-    """The members that were asked."""
+    """The members that were queried."""
     state: Literal["", "unanswered", "waits", "declined", "ready", "left"] = ""
-    """The state of this organization's answer; empty if it was not asked."""
+    """The state of your organization's response. Empty if your organization was not queried."""
     reason: str = ""
-    """Why the answer has not left."""
+    """Why the response has not been sent."""
     answer_asset: str = ""
-    """The asset of that answer."""
+    """The asset that stores the response."""
     answer: str = ""
-    """The id of its newest version."""
+    """The ID of the response's latest version."""
     left: list[str] = field(default_factory=list[str])
-    """The ids of its versions that have left, the newest first."""
+    """The IDs of the response versions that were sent, newest first."""
     withheld: list[tuple[str, str, str]] = field(default_factory=list[tuple[str, str, str]])
-    """If the question is named by its id: up to 200 figures that stay at the site, each as group, figure and reason."""
+    """If the query was requested by ID, up to 200 aggregates that the site withheld, each as group, aggregate, and
+    reason.
+    """
     pooled_asset: str = ""
-    """At the asker: the asset of the pooled figures."""
+    """On the requester's node, the asset that stores the pooled result."""
     pooled: str = ""
-    """The id of its newest version."""
+    """The ID of the pooled result's latest version."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectForm:
-    """Ask one site for its answer."""
+    """A request for one site's response."""
 
     question: str
-    """The id of the question."""
+    """The ID of the query."""
     site: str
     """The member."""
     intent: str = ""
-    """The permitted step that pools the answer. Without it, the node gives only the state."""
+    """The intent of the permitted step that pools the response. If omitted, the node returns only the state."""
 
 
 @dataclass(frozen=True, slots=True)
 class SiteAnswer:
-    """The state of a site's answer, as the asker sees it."""
+    """The state of a site's response, as seen by the requester."""
 
     state: SiteState
-    """`answered`, `working`, `waits`, `declined` or `offline`."""
+    """`answered`, `working`, `waits`, `declined`, or `offline`."""
     reason: str = ""
-    """Why there is no answer, if the asker may know it."""
+    """Why there is no response, if the requester is allowed to know."""
     asset: str = ""
-    """The asset of the answer."""
+    """The asset that stores the response."""
     file: FiguresFile | None = None
-    """The answer itself."""
+    """The response file."""
     cut: int = 0
-    """When the site made the data cut behind the answer; 0 if it has made none."""
+    """When the site made the data cut that the response is based on, or 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class PooledForm:
-    """The figures that a step has pooled and recorded."""
+    """The aggregates that a step has pooled and recorded."""
 
     version: str
-    """The id of their version."""
+    """The ID of the pooled result's version."""
     file: FiguresFile | None = None
-    """Their file, which the node keeps for its page."""
+    """The result file, which the node stores for its web UI."""
     with_bundle: bool = False
-    """Whether the answer has the records for a proof."""
+    """Whether to include the records for a proof in the response."""
 
 
 @dataclass(frozen=True, slots=True)
 class PooledAnswer:
-    """The records behind pooled figures."""
+    """The records that support a pooled result."""
 
     bundle: bytes = b""
-    """A bundle of their version, the question, the offers and the answers."""
+    """A bundle containing the result's version, the query, the offers, and the site responses."""

@@ -17,7 +17,7 @@ NAMED_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An error of the API: a stable code, a sentence, and what to do."""
+    """An API error, with a stable code, a message, and a hint on how to fix it."""
 
     code: str
     message: str

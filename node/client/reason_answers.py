@@ -16,83 +16,84 @@ from comity.protocol.bodies.engine_media_types import Enforced
 
 
 class WorkRecord(TypedDict):
-    """Work under a permit: its start, or its result."""
+    """A start record or a materialization record created under a permit."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     kind: str
     """`start` or `actuation`."""
     state: str | None
-    """The state of a materialization record, such as `promoted` or `staged`; null for a start."""
+    """The state of a materialization record, such as `promoted` or `staged`. Null for a start."""
     wrong: WrongVersionDetails | None
-    """Why the version is wrong; null if it is not."""
+    """Why the version is invalidated or tainted, or null if it is not."""
     marks: list[AuthorityMark]
-    """Problems that came to light later."""
+    """Problems that were discovered later."""
     discarded: list[Term]
     """Why a staged result was not committed."""
     at: int
     """When the record was signed."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     last: str
-    """The last partition, if a start covers many; otherwise empty."""
+    """The last partition, if a start record covers several. Otherwise empty."""
     attempt: int
     """The number of the attempt."""
     run: str
-    """The run that did the work; empty if this node does not hold the start."""
+    """The run that did the work. Empty if this node does not have the start record."""
 
 
 class ReasonDecision(DecisionDetails):
     """The decision on an intent."""
 
     quorum: int
-    """The number of votes that the decision needed; 0 if this node does not hold the epoch."""
+    """The number of votes that the decision needed. 0 if this node does not have the epoch."""
 
 
 class WrittenVersion(Enforced):
     """A version that was committed under a permit."""
 
     actuation: str
-    """The id of the materialization record."""
+    """The ID of the materialization record."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     partitions: int
     """The number of partitions of this asset that were committed under the permit."""
     columns: list[str]
-    """The columns of the table; empty if Comity has not seen them."""
+    """The table's columns. Empty if Comity did not inspect them."""
     columns_withheld: list[str]
-    """The columns that Comity took out of the step's table. Without `columns_unnamed`: those that the permit drops.
-    Empty for a checked table."""
+    """The columns that Comity removed from the step's table. If `columns_unnamed` is absent, these are the columns that
+    the permit drops. Empty for a table that Comity only checked.
+    """
     wrong: WrongVersionDetails | None
-    """Why the version is invalidated or tainted; null if it is not."""
+    """Why the version is invalidated or tainted. Null if it is not."""
 
 
 class ColumnOrigin(TypedDict):
-    """A class of a column, and the column in which a policy or a definition gave it."""
+    """A column's class, and the column to which a policy or definition originally assigned it."""
 
     data_class: str
     """The class."""
     asset: str
-    """The asset in which the class was given; empty if the records do not name it."""
+    """The asset in which the class was assigned. Empty if the records do not identify it."""
     column: str
-    """The column of that asset; empty if this node cannot trace it."""
+    """The column of that asset. Empty if this node cannot trace it."""
 
 
 class CopiedColumn(TypedDict):
-    """A column of an output that has values of an input's column."""
+    """An output column that contains values from an input column."""
 
     asset: str
-    """The whole id of the output."""
+    """The output's fully qualified asset ID."""
     column: str
-    """The column of the output."""
+    """The output column."""
     source: str
-    """The column of the input."""
+    """The input column."""
     message: str
-    """One sentence for people."""
+    """A human-readable description."""
 
 
 class ReasonIntent(TypedDict):
@@ -101,276 +102,281 @@ class ReasonIntent(TypedDict):
     intent: IntentDetails
     """The intent."""
     decision: ReasonDecision | None
-    """The decision that was named, or that the version was made under; else the newest. Null if there is none."""
+    """The decision that was requested or that the version was created under, or otherwise the latest decision. Null if
+    there is none.
+    """
     classes_withheld: list[str]
-    """If a column of an asset without declared columns was named: the classes for which the permit withholds it."""
+    """If you specified a column of an asset with no declared columns, the classes for which the permit withholds that
+    column.
+    """
     column_classes: list[ColumnOrigin]
-    """If a column was named: its classes under the permit."""
+    """If you specified a column, its classes under the permit."""
     column_copies: list[CopiedColumn]
-    """The columns in which the step has seen values of classed input columns."""
+    """The columns in which the step detected values from classified input columns."""
     rule_obligations: list[Term]
-    """The obligations of the rules that the votes of the permit name, as these rules write them."""
+    """The obligations of the rules cited in the permit's votes, as written in those rules."""
     written: list[WrittenVersion]
-    """For each asset: the version that the question is about, or else the newest under the permit."""
+    """For each asset, the version that you asked about, or otherwise the latest version under the permit."""
     work: list[WorkRecord]
-    """The work under the permit, the oldest first."""
+    """The work done under the permit, oldest first."""
     code_before: str
-    """The digest of the code with which the step was asked for just before, if it was different code."""
+    """The code digest from the step's previous request, if the code was different."""
     codes: int
-    """With how many different versions of its code the step was asked for."""
+    """The number of different code versions with which the step was submitted."""
     statements: dict[str, list[CodeStatement]]
-    """By asset: the statements about its code that the decision counted, each with its present state."""
+    """The code statements that the decision took into account, each with its current state, keyed by asset."""
     vouched: list[VouchedData]
-    """The vouchers that the permit rests on."""
+    """The vouchers that the permit depends on."""
 
 
 class BridgeRefusal(TypedDict):
-    """A step that the bridge has refused by itself."""
+    """A step that the pipeline integration refused without a vote."""
 
     at: int
-    """When the bridge said so."""
+    """When the refusal was reported."""
     run: str
     """The run."""
     step: str
     """The step."""
     message: str
-    """The sentence that Dagster shows."""
+    """The message that Dagster shows."""
     codes: list[str]
-    """The codes of the causes."""
+    """The cause codes."""
     has_copy: NotRequired[bool]
-    """Only in the node's present answer about copies: whether these partners got one before. `at` is then the
-    time of the version."""
+    """Whether these partners previously received a copy. Present only in entries about the current status of copies, in
+    which `at` is the version's creation time.
+    """
 
 
 class Reasons(TypedDict):
-    """The explanation of a run, an asset, an intent or its result."""
+    """The explanation for a run, an asset, an intent, or an intent's result."""
 
     what: str
-    """`run`, `asset`, or the kind of the record that was named."""
+    """`run`, `asset`, or the kind of record that you specified."""
     name: str
-    """The run, the whole asset id, or the id of the record."""
+    """The run, the fully qualified asset ID, or the ID of the record."""
     partition: str | None
-    """The partition of the asset; null if none was named."""
+    """The asset's partition, or null if none was specified."""
     column: str
-    """The column of the asset; empty if none was named."""
+    """The asset's column. Empty if none was specified."""
     column_stored: bool | None
-    """Whether the record of the newest version names this column; null if it names no columns."""
+    """Whether the latest version's record lists this column, or null if the record lists no columns."""
     actuation: str
-    """The id of the asset's newest materialization record; empty if there is none."""
+    """The ID of the asset's latest materialization record. Empty if there is none."""
     generation: int
     """The generation of this materialization record."""
     wrong: WrongVersionDetails | None
-    """Why the version that was written last is invalidated or tainted; null if it is not."""
+    """Why the most recently written version is invalidated or tainted, or null if it is not."""
     marks: list[AuthorityMark]
-    """Problems with the newest version that came to light later."""
+    """Problems with the latest version that were discovered after it was created."""
     barred: list[Term]
-    """Why no step may read the newest version now, in any of its coalitions."""
+    """Why the latest version cannot currently be read, considering all of its coalitions."""
     unvouched: list[Term]
-    """Why the newest version has no voucher in force. Only its carrier knows that."""
+    """Why the latest version has no active voucher. Only the member that collects its vouchers has this information."""
     governed: bool | None
-    """Whether a policy covers the asset; null if the name is not an asset's."""
+    """Whether a policy covers the asset, or null if the name does not refer to an asset."""
     observed: bool
-    """Whether the asset is in audit mode: no policy is enforced for it."""
+    """Whether the asset is in audit mode, in which policies are not enforced."""
     intents: list[ReasonIntent]
-    """The newest intents, at most 50: for a run in the order of its steps, otherwise the newest first."""
+    """Up to 50 of the most recent intents, in step order for a run and newest first otherwise."""
     intents_more: int
     """The number of older intents."""
     unasked: list[WaitingSummary]
-    """The steps of a held run that cannot be asked for yet."""
+    """The steps in a held run that cannot be submitted yet."""
     refused: list[BridgeRefusal]
-    """The refusals of the bridge itself since the newest version, the newest first, at most 3."""
+    """Up to three refusals by the pipeline integration since the latest version, newest first."""
     member: str
     """This node's organization."""
     realm: str
-    """The environment in which this node's runs work unless they name a credential."""
+    """The environment that this node's runs use unless they specify a credential."""
     now: int
     """The node's time."""
     answer: NotRequired[str]
-    """Only from the command: the first line of its text for people."""
+    """The first line of the command's text output. Present only in CLI output."""
     codes: NotRequired[dict[str, Any]]
-    """Only from the command: the texts of each code in the answer, as `comity cause` has them."""
+    """The explanation of each code in the result, as shown by `comity cause`. Present only in CLI output."""
     undecidable: NotRequired[str]
-    """Only if the coalition can decide nothing even while all nodes run: the reason, and what helps."""
+    """The reason and the fix, if the coalition cannot make decisions even while all nodes are running."""
 
 
 # Workings of votes
 
 
 class ReasonedTerm(Term):
-    """A finding of the judgement."""
+    """A finding from the evaluation."""
 
     mode: str
     """The outcome that the finding leads to."""
     needs: list[Term]
-    """Things that would help."""
+    """The unmet requirements."""
 
 
 class VoteComparison(TypedDict):
-    """A signed vote, compared with what this node computes."""
+    """A signed vote, compared with the vote that this node computes."""
 
     vote: str
-    """The id of the vote."""
+    """The ID of the vote."""
     member: str
     """The member that voted."""
     engine: str
-    """The id of the policy engine that judged."""
+    """The ID of the policy engine that evaluated the intent."""
     working: str
     """The digest of the evaluation trace, as the member signed it."""
     equal: bool | None
-    """Whether this node computes the same vote; null if it cannot."""
+    """Whether this node computes the same vote, or null if it cannot re-evaluate the vote."""
     differs: list[str]
     """The parts that differ."""
 
 
 class MissingRecord(TypedDict):
-    """A record that the evaluation trace needs."""
+    """A missing record that the evaluation trace requires."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     why: Literal["erased", "not_held"]
-    """`erased` if this node erased the record, else `not_held`."""
+    """`erased` if this node erased the record, otherwise `not_held`."""
 
 
 class WorkingProblem(TypedDict):
-    """Why this node cannot judge again."""
+    """Why this node cannot re-evaluate the vote."""
 
     code: str
     """The stable code."""
     message: str
-    """One sentence for people."""
+    """A human-readable description."""
 
 
 class CredentialLink(TypedDict):
-    """A credential in the chain of the requester."""
+    """A credential in the requester's delegation chain."""
 
     credential: str
-    """The id of the credential."""
+    """The ID of the credential."""
     member: str
     """The organization that issued the credential."""
     subject: str
     """The holder."""
     kind: str
-    """`person`, `agent` or `automation`."""
+    """`person`, `agent`, or `automation`."""
     classes: list[str]
-    """The authority classes that the credential gives."""
+    """The authority classes that the credential grants."""
     assets: list[str]
-    """The patterns of assets for which the credential counts."""
+    """Patterns for the assets that the credential covers."""
     not_before: int
-    """When the credential begins."""
+    """When the credential becomes valid."""
     not_after: int
-    """When the credential ends."""
+    """When the credential expires."""
     struck: str
-    """Why the credential does not count; empty if it counts."""
+    """Why the credential is invalid. Empty if it is valid."""
 
 
 class UsedTicket(TypedDict):
     """The launch ticket of a run."""
 
     ticket: str
-    """The id of the ticket."""
+    """The ID of the ticket."""
     member: str
-    """The organization of the author."""
+    """The author's organization."""
     not_after: int
-    """When the ticket ends."""
+    """When the ticket expires."""
 
 
 class WorkingAuthority(TypedDict):
-    """The authority of the requester."""
+    """The requester's authorization."""
 
     requester: str
-    """The person, agent or automation that asks."""
+    """The person, agent, or automation that submitted the request."""
     credentials: list[CredentialLink]
-    """The chain of credentials, the requester's first."""
+    """The credential chain, starting with the requester's credential."""
     ticket: UsedTicket | None
-    """The launch ticket; null if there is none."""
+    """The launch ticket. Null if there is none."""
     problem: ReasonedTerm | None
-    """The problem with the authority; null if there is none."""
+    """The problem with the authorization, or null if there is none."""
 
 
 class WorkingEvidence(TypedDict):
-    """The measurements of the process that does the work, and their appraisal."""
+    """The measurements of the process that runs the step, and their appraisal."""
 
     attestations: list[dict[str, Any]]
     """The measurements: `attestation`, `member`, `type`, and what was measured."""
     tier: int
     """The trust tier."""
     executables: int
-    """The result for the code: 2 recognised, 0 not compared, 33 not recognised."""
+    """The result of checking the code: 2 if recognized, 0 if not compared, or 33 if not recognized."""
     freshness: str
     """How fresh the measurements are."""
     lines: list[dict[str, Any]]
-    """The checks: `check`, the highest `tier` that it allows, its `text`, and whether it is `deciding`."""
+    """The checks, each with `check`, the highest `tier` that it allows, its `text`, and whether it is `deciding`."""
     problem: ReasonedTerm | None
-    """The problem with the measurements; null if there is none."""
+    """The problem with the measurements. Null if there is none."""
 
 
 class WorkingApproval(TypedDict):
-    """An approval that the ask names."""
+    """An approval cited in the vote request."""
 
     approval: str
-    """The id of the approval."""
+    """The ID of the approval."""
     member: str
-    """The organization of the approver."""
+    """The approver's organization."""
     credential: str
-    """The id of the approver's credential."""
+    """The ID of the approver's credential."""
     counts: bool
-    """Whether the approval counts."""
+    """Whether the approval is valid."""
     because: str
-    """Why the approval does not count; empty if it counts."""
+    """Why the approval is invalid. Empty if it is valid."""
     classes: list[str]
-    """The authority classes that the approval brings."""
+    """The authority classes that the approval provides."""
 
 
 class AdverseRecord(TypedDict):
-    """A record that counts against the intent."""
+    """An adverse record, such as a revocation, that affects the intent."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     member: str
-    """The organization of the author."""
+    """The author's organization."""
     kind: str
     """The kind of the record."""
     outcome: str
-    """The outcome that the record states; empty if it states none."""
+    """The outcome that the record states. Empty if it states none."""
     about: list[str]
-    """The ids of the records that it is about."""
+    """The IDs of the records that it applies to."""
 
 
 class StruckRecord(TypedDict):
-    """A record that does not count because of an adverse record."""
+    """A record that was invalidated by an adverse record."""
 
     record: str
-    """The id of the record."""
+    """The ID of the record."""
     because: str
-    """Why the record does not count."""
+    """Why the record is invalid."""
 
 
 class WorkingAdverse(TypedDict):
-    """Everything that counts against the intent."""
+    """The adverse records, such as revocations, that affect the intent."""
 
     records: list[AdverseRecord]
-    """The records against the intent."""
+    """The adverse records."""
     struck: list[StruckRecord]
-    """The records that do not count because of them."""
+    """The records that they invalidate."""
     more_than_named: bool
-    """Whether there are more such records than a vote can name."""
+    """Whether there are more adverse records than a vote can list."""
 
 
 class JudgedOutcome(TypedDict):
     """An outcome for one asset of an intent."""
 
     mode: str
-    """`execute`, `restrict`, `defer` or `refuse`."""
+    """`execute`, `restrict`, `defer`, or `refuse`."""
     items: int
-    """The number of partitions that may be made."""
+    """The number of partitions that may be materialized."""
     columns: list[str]
     """The columns that may be written."""
     causes: list[Term]
-    """Why the mode is less than `execute`."""
+    """Why the outcome is not `execute`."""
     needs: list[Term]
-    """Things that would help."""
+    """The unmet requirements."""
     obligations: list[Term]
-    """The conditions under which the asset may be made."""
+    """The obligations that the step must meet."""
 
 
 class AppliedPolicy(JudgedOutcome):
@@ -381,20 +387,20 @@ class AppliedPolicy(JudgedOutcome):
     name: str
     """The name of the policy."""
     of: str
-    """`epoch` for a policy of the coalition, else the owner whose policy it is."""
+    """`epoch` for a coalition policy. For an owner policy, the name of the owner."""
     rules: list[str]
-    """The ids of the rules that applied."""
+    """The IDs of the rules that applied."""
 
 
 class WeightPart(TypedDict):
-    """A part of an intent's weight."""
+    """A component of an intent's weight."""
 
     code: str
-    """The reason for this weight, as a code."""
+    """The reason code for this component."""
     source: str
-    """The source of this weight."""
+    """The source of this component."""
     ppm: int
-    """This weight in parts per million."""
+    """This component's weight, in parts per million."""
 
 
 class JudgedWeight(TypedDict):
@@ -403,26 +409,26 @@ class JudgedWeight(TypedDict):
     ppm: int
     """The weight in parts per million."""
     terms: list[WeightPart]
-    """The parts of the weight."""
+    """The components of the weight."""
 
 
 class JudgedInput(TypedDict):
-    """An input, and whether its lineage is sound. The other fields are missing if it is not."""
+    """An input, and whether its lineage is valid. If it is not, the other fields are omitted."""
 
     actuation: str
-    """The id of the input's materialization record."""
+    """The ID of the input's materialization record."""
     problem: ReasonedTerm | None
-    """The problem with the lineage; null if there is none."""
+    """The problem with the lineage. Null if there is none."""
     asset: NotRequired[str]
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: NotRequired[str]
-    """The partition."""
+    """The partition key."""
     generation: NotRequired[int]
-    """The generation."""
+    """The generation (version number)."""
     member: NotRequired[str]
-    """The organization that made the input."""
+    """The organization that wrote the input."""
     permit: NotRequired[str]
-    """The id of the permit."""
+    """The ID of the permit."""
     state: NotRequired[dict[str, Any]]
     """The governance state of the input."""
 
@@ -431,7 +437,7 @@ class AppliedTransition(TypedDict):
     """A transition that changes the outcome."""
 
     transition: str
-    """The id of the transition."""
+    """The ID of the transition."""
     member: str
     """The owner."""
     type: str
@@ -439,41 +445,41 @@ class AppliedTransition(TypedDict):
     tier_to: int
     """The lowest trust tier that is allowed."""
     not_after: int
-    """When the transition ends."""
+    """When the transition expires."""
 
 
 class JudgementWithoutAdverse(TypedDict, total=False):
     """The comparison with a judgement without adverse records."""
 
     without_adverse: JudgedOutcome
-    """The outcome if nothing counted against the intent. Missing if nothing does."""
+    """The outcome if there were no adverse records. Omitted if there are none."""
 
 
 class JudgedClass(JudgementWithoutAdverse):
-    """How one asset of an intent was judged."""
+    """How one asset in an intent was evaluated."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     items: int
-    """The number of partitions that were asked for."""
+    """The number of partitions requested."""
     outcome: JudgedOutcome
     """The outcome."""
     weight: JudgedWeight
-    """The weight of the intent, without adverse records."""
+    """The intent's weight, ignoring adverse records."""
     weight_min: int
-    """The weight that the policies want, in parts per million."""
+    """The minimum weight that the policies require, in parts per million."""
     input_checks: list[str]
     """The checks that the inputs passed."""
     statements: list[CodeStatement]
-    """The statements about authors and reviews of the code that counted, each with its present state."""
+    """The code authorship and review statements that were taken into account, each with its current state."""
     policies: list[AppliedPolicy]
     """The outcome of each policy."""
     inputs: list[JudgedInput]
     """The inputs."""
     transitions: list[AppliedTransition]
-    """The statements by which owners waived their consent right, or allowed a lower trust tier."""
+    """The statements in which owners waived their right to consent or allowed a lower trust tier."""
     live: list[str]
-    """The members whose vote a permit needs, because they own an input."""
+    """The members whose votes are required because they own an input."""
     state: dict[str, Any]
     """The governance state that the result will have."""
 
@@ -482,36 +488,36 @@ class ComputedWorking(TypedDict, total=False):
     """The evaluation trace of votes. Missing if this node cannot judge again."""
 
     epoch: int
-    """The number of the configuration version. Missing if this node cannot judge again."""
+    """The number of the configuration version. Omitted if this node cannot re-evaluate the vote."""
     engine: str
-    """The id of this node's policy engine. Missing if this node cannot judge again."""
+    """The ID of this node's policy engine. Omitted if this node cannot re-evaluate the vote."""
     digest: str
-    """The digest of the evaluation trace. Missing if this node cannot judge again."""
+    """The digest of the evaluation trace. Omitted if this node cannot re-evaluate the vote."""
     relied: int
-    """The number of records that the ask relies on. Missing if this node cannot judge again."""
+    """The number of records that the vote request relies on. Omitted if this node cannot re-evaluate the vote."""
     authority: WorkingAuthority
-    """The authority of the requester. Missing if this node cannot judge again."""
+    """The requester's authorization. Omitted if this node cannot re-evaluate the vote."""
     evidence: WorkingEvidence
-    """The measurements. Missing if this node cannot judge again."""
+    """The measurements. Omitted if this node cannot re-evaluate the vote."""
     approvals: list[WorkingApproval]
-    """The approvals. Missing if this node cannot judge again."""
+    """The approvals. Omitted if this node cannot re-evaluate the vote."""
     adverse: WorkingAdverse
-    """Everything that counts against the intent. Missing if this node cannot judge again."""
+    """The adverse records that affect the intent. Omitted if this node cannot re-evaluate the vote."""
     classes: list[JudgedClass]
-    """The judgement of each asset. Missing if this node cannot judge again."""
+    """The evaluation of each asset. Omitted if this node cannot re-evaluate the vote."""
 
 
 class VoteWorking(ComputedWorking):
-    """The evaluation trace of votes that rest on the same records."""
+    """The evaluation trace for votes that are based on the same records."""
 
     ask: str
-    """The id of the ask."""
+    """The ID of the vote request."""
     t: int
-    """The time for which the members judged."""
+    """The time at which the members evaluated the intent."""
     computed: bool
-    """Whether this node could judge again."""
+    """Whether this node was able to re-evaluate the votes."""
     problem: WorkingProblem | None
-    """Why this node cannot judge again; null if it can."""
+    """Why this node cannot re-evaluate the vote. Null if it can."""
     missing: list[MissingRecord]
     """The records that are missing."""
     votes: list[VoteComparison]
@@ -519,13 +525,13 @@ class VoteWorking(ComputedWorking):
 
 
 class DecisionWorkings(TypedDict):
-    """How the votes of a decision came about."""
+    """How the votes on a decision were reached."""
 
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     decision: str
-    """The id of the decision; empty if there is none."""
+    """The ID of the decision. Empty if there is none."""
     votes_missing: list[str]
-    """The ids of votes that this node does not hold."""
+    """The IDs of votes that this node does not have."""
     workings: list[VoteWorking]
-    """The workings. Votes that rest on the same records share one."""
+    """The evaluation traces. Votes that are based on the same records share one trace."""

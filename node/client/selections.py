@@ -52,9 +52,9 @@ class Listed:
     """One page of a list.
 
     Attributes:
-        next: `Selection.before` for the entries that were left out; empty if there are none.
-        left_out: how many were left out, up to `LEFT_OUT_MAX` + 1; 0 if there are none, or if the node has not counted
-            them.
+        next: the value to pass as `Selection.before` to get the remaining entries. Empty if there are none.
+        left_out: the number of remaining entries, capped at `LEFT_OUT_MAX` + 1. It is 0 if there are none or the node
+            did not count them.
     """
 
     rows: list[Any]

@@ -18,7 +18,7 @@ class Share:
     """The node's note that it gives the versions of an own asset to some members of a coalition."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     to: list[str]
     since: int
     is_restricted: bool = False
@@ -29,11 +29,11 @@ class Share:
 
 @dataclass(frozen=True, slots=True)
 class ShareForm:
-    """Add recipients to the share of an asset, or remove them."""
+    """A request to add recipients to an asset's share or to remove them."""
 
     asset: str
     to: list[str] = field(default_factory=list[str])
-    """Empty for today's members; with `stop`, for all recipients."""
+    """The recipients. If empty, all current members or, with `stop`, all recipients."""
     stop: bool = False
 
 
@@ -43,53 +43,53 @@ class ShareRecipient:
 
     member: str
     missing: list[str]
-    """The sentences that say why it cannot fetch the newest version, or could not fetch the next one."""
+    """Why the member cannot fetch the latest version, or would be unable to fetch the next one."""
     fetched: str = ""
-    """The id of the version that it has fetched last; empty if it has fetched none."""
+    """The ID of the version that the member last fetched. Empty if it has not fetched any."""
     fetched_generation: int = 0
     fetched_partition: str = ""
     fetched_at: int = 0
     warnings: list[str] = field(default_factory=list[str])
-    """Warnings about the release of Comity that the member runs."""
+    """Warnings about the version of Comity that the member runs."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareState:
-    """A share, with the columns that leave and the things that are missing. Without recipients, it has ended."""
+    """A share, with its exported columns and unmet requirements. A share with no recipients has ended."""
 
     asset: str
     coalition: str
     recipients: list[ShareRecipient]
     since: int = 0
     columns: list[str] = field(default_factory=list[str])
-    """The only columns that can leave if `is_closed`; otherwise the columns of the newest version."""
+    """If `is_closed`, the only columns that can be exported. Otherwise, the columns of the latest version."""
     is_closed: bool = False
     generation: int = 0
-    """The generation of the newest version; 0 if there is none."""
+    """The generation of the latest version. 0 if there is none."""
     has_file: bool = False
-    """Whether the node has the file of that version."""
+    """Whether the node has the file for the latest version."""
     bytes_kept: int = 0
     missing: list[str] = field(default_factory=list[str])
-    """The sentences that say why no recipient gets a version."""
+    """Why no recipient can fetch a version."""
     is_restricted: bool = False
     """Whether recipients need this organization's consent to pass the data on to other members."""
 
 
 @dataclass(frozen=True, slots=True)
 class FilePartAnswer:
-    """Whether the node has kept a part of a file. It has not if the asset is no longer shared."""
+    """Whether the node stored the file part. It does not if the asset is no longer shared."""
 
     kept: bool
 
 
 @dataclass(frozen=True, slots=True)
 class PartnerFile:
-    """The file of a partner's version that a permit names as an input, as its record describes it."""
+    """The file for a partner's version that a permit lists as an input, as described by its record."""
 
     version: str
     partition: str
     size: int
-    """Its bytes, without those of a salt or a seal."""
+    """The size in bytes, excluding any salt or seal."""
     media_type: str
     salted: bool = False
     sealed: bool = False
@@ -97,9 +97,9 @@ class PartnerFile:
 
 @dataclass(frozen=True, slots=True)
 class RangeForm:
-    """Ask the writer for the files of some inputs of a permitted step, one after the other."""
+    """A request to the writer for the files of a permitted step's inputs, in sequence."""
 
     intent: str
     versions: list[str]
     offset: int = 0
-    """The bytes of the first file that are not wanted."""
+    """The number of bytes to skip at the start of the first file."""

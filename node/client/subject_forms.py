@@ -8,7 +8,7 @@ from typing import Literal, TypedDict
 
 @dataclass(frozen=True, slots=True)
 class IndexKeyForm:
-    """A version that is being made under a start, and that holds decisions about single people."""
+    """A version that a step has started to write and that contains decisions about individuals."""
 
     start: str
     partition: str = ""
@@ -16,7 +16,7 @@ class IndexKeyForm:
 
 @dataclass(frozen=True, slots=True)
 class IndexKeyAnswer:
-    """The key for the index of one version, and the salt that it is derived from. Both are in hex."""
+    """The key for a version's index and the salt that it is derived from, both in hex."""
 
     salt: str
     key: str
@@ -24,56 +24,56 @@ class IndexKeyAnswer:
 
 @dataclass(frozen=True, slots=True)
 class IndexPartForm:
-    """A part of the index of a version. The parts are sent in their order."""
+    """A part of a version's index. Parts must be sent in order."""
 
     start: str
     digest: str
-    """SHA-256 of the whole index."""
+    """The SHA-256 hash of the entire index."""
     size: int
-    """The bytes of the whole index."""
+    """The size of the entire index, in bytes."""
     offset: int
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class IndexPartAnswer:
-    """Whether the node has the whole index on disk."""
+    """Whether the node has the entire index on disk."""
 
     complete: bool
 
 
 class DecisionInput(TypedDict):
-    """A version that decisions were made from, such as a model or a table."""
+    """A version that the decisions were based on, such as a model or a table."""
 
     actuation: str
-    """The id of its record."""
+    """The ID of its record."""
     asset: str
-    """Its asset; empty if the node does not hold the record."""
+    """The asset. Empty if the node does not have the record."""
     partition: str
-    """Its partition."""
+    """The partition key."""
     generation: int
     """The number of the version."""
     digest: str
-    """The digest of its content; empty if no digest binds it."""
+    """The digest of its content. Empty if it has no content hash."""
 
 
 class IndexedVersion(DecisionInput):
-    """A version of this organization whose record names an index of subjects."""
+    """One of your organization's versions that has a data subject index."""
 
     at: int
     """When it was recorded."""
     realm: str
-    """`production`, or the preview that made it."""
+    """`production`, or the preview that created it."""
     state: Literal["current", "replaced", "rolled_back", "quarantined"]
-    """`current`, `replaced`, `rolled_back` or `quarantined`."""
+    """`current`, `replaced`, `rolled_back`, or `quarantined`."""
     purpose: str
     """The purpose of the step."""
     requester: str
-    """The requester of the step; empty if the intent was pruned."""
+    """The requester of the step. Empty if the intent was pruned."""
     code: str
-    """The digest of the step's code; empty if the intent was pruned."""
+    """The digest of the step's code. Empty if the intent was pruned."""
     permit: str
-    """The id of the permit."""
+    """The ID of the permit."""
     inputs: list[DecisionInput]
     """The governed versions that the step read."""
     index: str
@@ -81,34 +81,36 @@ class IndexedVersion(DecisionInput):
 
 
 class IndexedPage(TypedDict):
-    """Some versions with an index of subjects, the oldest first."""
+    """A page of versions that have a data subject index, oldest first."""
 
     versions: list[IndexedVersion]
-    """The versions of this page. It can be empty before the last page."""
+    """The versions on this page. It can be empty even if more pages follow."""
     next: int
-    """The value of `after` for the next page; 0 on the last page."""
+    """The value to pass as `after` for the next page, or 0 on the last page."""
 
 
 class SubjectDecision(IndexedVersion):
-    """A version that holds a decision about the subject."""
+    """A version that contains a decision about the data subject."""
 
     column: str
-    """The column that names the subject."""
+    """The column that identifies the data subject."""
 
 
 class UncheckedIndex(IndexedVersion):
     """A version whose index could not be searched."""
 
     problem: Literal["missing", "changed", "key_missing"]
-    """The index is `missing` or was `changed`; or `key_missing`: the home lacks the secret that it was made with."""
+    """`missing` or `changed` if the index was lost or modified, or `key_missing` if the node directory does not contain
+    the secret used to create it.
+    """
 
 
 class SubjectReport(TypedDict):
-    """The decisions about one subject. The subject itself is not repeated."""
+    """The decisions about one data subject. The report does not include the subject's identifier."""
 
     searched: int
     """The number of versions whose index was checked and searched."""
     decisions: list[SubjectDecision]
-    """The versions that hold a decision about the subject, the oldest first."""
+    """The versions that contain a decision about the data subject, oldest first."""
     unchecked: list[UncheckedIndex]
-    """The versions that may hold one, too."""
+    """The versions that could not be searched and may also contain a decision."""

@@ -10,13 +10,13 @@ ParameterForm: TypeAlias = int | str
 
 @dataclass(frozen=True, slots=True)
 class TermForm:
-    """A cause, a need or an obligation: a stable code with parameters."""
+    """A cause, requirement, or obligation, expressed as a stable code with parameters."""
 
     code: str
     parameters: dict[str, ParameterForm] = field(default_factory=dict[str, ParameterForm])
     rule: str = ""
     message: str = ""
-    """One sentence for people, made from code and parameters."""
+    """A human-readable description, generated from the code and its parameters."""
 
     def in_words(self) -> str:
         """The sentence. Without one, the code with its parameters, and the rule that says it."""
@@ -27,7 +27,7 @@ class TermForm:
 
 @dataclass(frozen=True, slots=True)
 class GovernanceForm:
-    """The governance state of data, as its actuation states it."""
+    """The governance state of a version, as stated in its materialization record."""
 
     tier: int
     realm: str

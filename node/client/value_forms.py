@@ -24,37 +24,39 @@ def key_id(key: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class ValuesForm:
-    """An intent that is permitted."""
+    """A permitted intent."""
 
     intent: str
 
 
 @dataclass(frozen=True, slots=True)
 class ListedValues:
-    """The entries of a list, from the index of subjects of the version that the intent names."""
+    """The entries of a list, read from the data subject index of the version that the intent references."""
 
     key: bytes = field(repr=False)
     hashes: bytes = field(repr=False)
     """The first 16 bytes of the keyed hash of each entry."""
     has_pseudonyms: bool = False
     spellings: bytes = field(default=b"", repr=False)
-    """The same for the plain spelling of each entry that has another one."""
+    """The same hashes for the normalized spelling of each entry that is spelled differently."""
     pseudonyms: list[Replaced] = field(default_factory=list[Replaced])
-    """The pseudonyms that the entries may be."""
+    """The pseudonymized columns that the entries may come from."""
 
 
 @dataclass(frozen=True, slots=True)
 class PermitValues:
-    """The keys and lists that the obligations of a permit name."""
+    """The keys and lists that a permit's obligations require."""
 
     keys: dict[str, bytes] = field(default_factory=dict[str, bytes], repr=False)
-    """The keys for pseudonyms of the intent's purpose: `own`, `shared` or both."""
+    """The pseudonym keys for the intent's purpose: `own`, `shared`, or both."""
     lists: dict[str, ListedValues] = field(default_factory=dict[str, ListedValues], repr=False)
-    """By the name that an obligation gives."""
+    """The lists, keyed by the name used in the obligation."""
     earlier: dict[str, Earlier] = field(default_factory=dict[str, Earlier])
-    """By the id of an output. Outputs whose inputs have no replacements are left out."""
+    """The masking already applied to each output's inputs, keyed by output ID. Outputs with no masked inputs are
+    omitted.
+    """
     warnings: list[str] = field(default_factory=list[str])
-    """Sentences about inputs whose pseudonyms may not join."""
+    """Warnings about inputs whose pseudonyms may not match in a join."""
 
     def of(self, asset: str) -> PermitValues:
         """The same for one output."""

@@ -23,430 +23,437 @@ class VersionGovernance(TypedDict):
     """The rules that apply to a version."""
 
     tier: int
-    """The trust tier of the process that made the version."""
+    """The trust tier of the process that wrote the version."""
     realm: str
     """The environment of the version."""
     owners: list[str]
-    """The members that have a consent right over the version."""
+    """The members that own the version and must consent to its use."""
     purpose: str
-    """The purpose for which the version was made."""
+    """The purpose for which the version was created."""
     weight: int
     """The weight of the intent in parts per million."""
     data_classes: list[str]
     """The data classes of the version."""
     restrictions: list[Restriction]
-    """The obligations under which the version and its inputs were made."""
+    """The obligations that applied when the version and its inputs were created."""
 
 
 class AuthorityMark(TypedDict):
-    """A problem that came to light after a version was made. The version stands."""
+    """A problem discovered after a version was created. The version remains valid."""
 
     record: str
-    """The id of the record that says so."""
+    """The ID of the record that reports the problem."""
     kind: str
-    """`revocation`, `suspension`, `observation` (an input was invalidated) or `epoch` (policy withholds columns)."""
+    """`revocation`, `suspension`, `observation` (an input was invalidated), or `epoch` (the policy now withholds
+    columns).
+    """
     of: str
-    """The id of the credential or certificate, the input, or the version itself."""
+    """The ID of the affected credential, certificate, or input, or of the version itself."""
     of_kind: str
     """The kind of that record."""
     at: int
     """When the record was signed."""
     compromised_since: int
-    """Since when the key counts as stolen; 0 if it does not."""
+    """The time from which the key is considered compromised, or 0 if it is not."""
     message: str
-    """One sentence for people."""
+    """A human-readable description."""
 
 
 class WithheldRows(TypedDict):
-    """The rows that one obligation left out of a version."""
+    """The rows that one obligation removed from a version."""
 
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     at: int
     """When the work was permitted."""
     obligation: str
-    """The code of the obligation, such as `min_count`. The rows of a dbt model are counted for all its obligations
-    together: their codes are separated by commas, and so are their columns."""
+    """The obligation's code, such as `min_count`. For a dbt model, rows are counted for all obligations together, so
+    this field and `column` are comma-separated lists.
+    """
     column: str
-    """The column that the obligation is about."""
+    """The column that the obligation applies to."""
     rows: int
     """The number of rows."""
     values: list[str]
-    """The values of these rows in the column, each once. Empty after the days for which they are kept."""
+    """The distinct values of that column in the removed rows. Empty after the retention period."""
 
 
 class WithheldPage(TypedDict):
-    """A part of the rows that obligations left out, the newest first."""
+    """A page of the rows that obligations removed, newest first."""
 
     days: int
-    """How many days the values are kept."""
+    """The number of days for which the values are retained."""
     withheld: list[WithheldRows]
-    """The rows that were left out."""
+    """The removed rows."""
     next: int
-    """How many entries to skip for the next page; 0 at the end."""
+    """The number of entries to skip to get the next page, or 0 on the last page."""
 
 
 class PermittedAs(Enforced, total=False):
     """How the permit allowed a version. Missing if this node does not hold permit and intent."""
 
     mode: str
-    """`execute` or `restrict`. Missing if this node does not hold the permit."""
+    """`execute` or `restrict`. Omitted if this node does not have the permit."""
     columns_withheld: list[str]
-    """The columns that Comity took out of the step's table. Without `columns_unnamed`: the declared columns that the
-    permit does not allow, or those of the inputs that it withholds by their class. Empty for a checked table. Missing
-    if this node does not hold the permit."""
+    """The columns that Comity removed from the step's table. If `columns_unnamed` is absent, these are the declared
+    columns that the permit does not allow, or the input columns that it withholds by class. Empty for a table that
+    Comity only checked. Omitted if this node does not have the permit.
+    """
     obligations: list[Term]
-    """The conditions of the permit. Missing if this node does not hold the permit."""
+    """The permit's obligations. Omitted if this node does not have the permit."""
 
 
 class ForeignVersion(TypedDict):
-    """The version of an old coalition that has the same content."""
+    """The version with the same content in a predecessor coalition."""
 
     coalition: str
-    """The id of the old coalition."""
+    """The ID of the predecessor coalition."""
     actuation: str
-    """The id of the version's materialization record there."""
+    """The ID of the version's materialization record in that coalition."""
 
 
 class CrossedData(TypedDict):
-    """Data that a version was made from, and that only another coalition of its writer has records of."""
+    """Input data whose records exist only in another of the writer's coalitions."""
 
     origin: str
-    """The name that the writer has given these data in this coalition."""
+    """The identifier that the writer assigned to this data in this coalition."""
     owners: list[str]
-    """The organizations that have a consent right over the data, by the writer's word."""
+    """The organizations that own the data, as claimed by the writer."""
     data_classes: list[str]
-    """The data classes, by the writer's word."""
+    """The data classes, as claimed by the writer."""
     actuations: list[str]
-    """The ids of the versions in the other coalition. Only the writer's node knows them."""
+    """The IDs of the versions in the other coalition. Only the writer's node knows them."""
 
 
 class VouchedData(TypedDict):
-    """Data for which the quorum of a recognised coalition had vouched when a step was permitted."""
+    """Data that a quorum of a recognized coalition had vouched for when a step was permitted."""
 
     asset: str
-    """The asset that the data have crossed into: the step's output, or one of its inputs."""
+    """The asset that the data was imported into, which is the step's output or one of its inputs."""
     origins: list[str]
-    """The names of the data in this coalition."""
+    """The identifiers of the data in this coalition."""
     carrier: str
-    """The member that has collected the voucher."""
+    """The member that collected the voucher."""
     coalition: str
-    """The id of the recognised coalition."""
+    """The ID of the recognized coalition."""
     name: str
-    """Its name in the policy that recognises it."""
+    """That coalition's name in the policy that recognizes it."""
     epoch: int
-    """The number of its epoch."""
+    """That coalition's epoch number."""
     members: int
-    """The number of its members."""
+    """The number of members in that coalition."""
     signers: list[str]
-    """The members that have signed."""
+    """The members that signed the voucher."""
     until: int
-    """The end of the voucher, in seconds since 1970. The carrier may have renewed or withdrawn it since."""
+    """When the voucher expires, in Unix seconds. The carrier may have since renewed or withdrawn it."""
     voucher: str
-    """The id of the voucher."""
+    """The ID of the voucher."""
 
 
 class KnownOfVersion(TypedDict, total=False):
     """Facts from other records than that of the version. They are missing if this node does not hold the record."""
 
     foreign: ForeignVersion
-    """The same content in the coalition that this one succeeds, if the organization has named it."""
+    """The same content in the predecessor coalition, if the organization has linked it."""
     crossings: list[CrossedData]
-    """The data of other coalitions that the version was made from. Missing if there are none."""
+    """The data from other coalitions that the version was derived from. Omitted if there is none."""
     vouched: list[VouchedData]
-    """The vouchers that its permit rests on. Missing if there are none."""
+    """The vouchers that its permit depends on. Omitted if there are none."""
     coalition: str
-    """The name of the coalition that has this record. Missing if it is that of the lineage's target."""
+    """The name of the coalition that has this record. Omitted if it is the same as for the lineage's target."""
     governance: VersionGovernance
     """The rules that apply to the version."""
     voters: list[str]
-    """The members whose votes carry the permit. Missing if this node does not hold the permit."""
+    """The members whose votes support the permit. Omitted if this node does not have the permit."""
     requester: str
-    """The person, agent or automation that asked. Missing if this node does not hold the intent."""
+    """The person, agent, or automation that submitted the request. Omitted if this node does not have the intent."""
     run: str
-    """The orchestrator's id of the run. Missing if this node does not hold the intent."""
+    """The orchestrator's run ID. Omitted if this node does not have the intent."""
     step: str
-    """The orchestrator's name of the step. Missing if this node does not hold the intent."""
+    """The step's name in the orchestrator. Omitted if this node does not have the intent."""
     adopted: bool
-    """Whether `comity adopt` recorded data that existed already. Missing if this node does not hold the intent."""
+    """Whether the version is existing data recorded by `comity adopt`. Omitted if this node does not have the intent.
+    """
     marks: list[AuthorityMark]
-    """Problems that came to light later. Missing if this node does not hold the intent."""
+    """Problems that were discovered later. Omitted if this node does not have the intent."""
 
 
 class MadeVersion(KnownOfVersion, PermittedAs):
     """A version in a lineage."""
 
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
     member: str
-    """The organization that made the version."""
+    """The organization that wrote the version."""
     state: str
-    """`promoted`, `quarantined` or `rolled_back`."""
+    """`promoted`, `quarantined`, or `rolled_back`."""
     against: list[str]
-    """The codes that say why nobody may use the version; empty if it may be used."""
+    """The codes that explain why the version cannot be used. Empty if it can be used."""
     made_at: int
-    """When the version was made."""
+    """When the version was created."""
     bound: bool
-    """Whether the record names the content. If not, `digest` and `size` are those of zero bytes."""
+    """Whether the record has a content hash. If not, `digest` and `size` describe an empty byte string."""
     digest: str
     """The digest of the data."""
     size: int
     """The size of the data in bytes."""
     rows: int
-    """The number of rows; 0 if the data is not a table."""
+    """The number of rows. 0 if the data is not a table."""
     columns: list[str]
     """The columns of the table."""
     media_type: str
     """The media type of the data."""
     salted: bool
-    """Whether the digest is salted. Then it is not the SHA-256 of the bytes."""
+    """Whether the digest is salted, in which case it is not the SHA-256 hash of the data."""
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     permit: str
-    """The id of the permit."""
+    """The ID of the permit."""
     inputs: list[str]
-    """The ids of the materialization records of its inputs."""
+    """The IDs of the materialization records of its inputs."""
 
 
 @final
 class Lineage(TypedDict):
-    """A version and the versions that it was made from."""
+    """A version and the versions that it was derived from."""
 
     target: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     actuations: list[MadeVersion]
-    """The version and the nearest versions that it was made from, at most 2,000; or those that the reader chose."""
+    """The version and its nearest ancestors, up to 2,000, or the versions that match the filters."""
     next: str
-    """The value of `--before` for the next page of the chosen versions; empty if there is none."""
+    """The value to pass to `--before` for the next page of matching versions. Empty on the last page."""
     left_out: int
-    """How many more versions there are, or how many more of those that the reader chose."""
+    """The number of additional versions, or of additional matching versions if filters are set."""
     missing: list[str]
-    """The ids of materialization records that this node does not hold."""
+    """The IDs of materialization records that this node does not have."""
     complete: bool
-    """Whether `actuations` has every version that the target was made from."""
+    """Whether `actuations` includes every version that the target was derived from."""
 
 
 class PartitionVersion(TypedDict):
-    """The newest version of a partition."""
+    """The latest version of a partition."""
 
     partition: str
-    """The partition."""
+    """The partition key."""
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
     made_at: int
-    """When the version was made; 0 if this node does not hold the materialization record."""
+    """When the version was created. 0 if this node does not have the materialization record."""
 
 
 @final
 class PartitionList(TypedDict):
-    """The partitions of an asset. A lineage needs one of them."""
+    """An asset's partitions. Specify one of them to get its lineage."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partitions: list[PartitionVersion]
-    """The newest version of each partition."""
+    """The latest version of each partition."""
 
 
 # Reports about versions
 
 
 class ReportedCheck(TypedDict):
-    """A check that a verification names."""
+    """A check listed in a verification."""
 
     code: str
     """The stable code."""
     parameters: dict[str, ParameterForm]
-    """The values that belong to the code."""
+    """The code's parameters."""
     rule: str
-    """The id of the policy's rule; usually empty."""
+    """The ID of the policy's rule; usually empty."""
 
 
 class VersionReport(TypedDict):
     """A report about a version."""
 
     record: str
-    """The id of the report."""
+    """The ID of the report."""
     kind: str
-    """`verification` or `observation`; `actuation` if the writer took the version back."""
+    """`verification`, `observation`, or `actuation` if the writer withdrew the version."""
     member: str
-    """The organization that reported."""
+    """The organization that published the report."""
     outcome: str | None
     """The finding, such as `passed` or `failed`."""
     at: int
     """When the report was signed."""
     claim: str
-    """The claim of an observation; empty for another report."""
+    """The claim, for an observation. Empty for other reports."""
     check: str
-    """The name of the asset check; empty if the report is not about one."""
+    """The name of the asset check. Empty if the report is not about one."""
     checks: list[ReportedCheck]
-    """The checks that a verification names."""
+    """The checks listed in a verification."""
     cause: str
-    """`out_of_date` if the report says that a withdrawal has reached the version; otherwise empty."""
+    """`out_of_date` if the report states that a withdrawal made the version out of date. Otherwise empty."""
     counts: bool
-    """Whether voters listen to this report."""
+    """Whether voters accept this report."""
     withdrawn: bool
     """Whether the report was withdrawn."""
 
 
 class VersionReports(TypedDict):
-    """A version, and the reports for and against it."""
+    """A version and the positive and negative reports on it."""
 
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
     state: str
-    """`promoted`, `staged`, `quarantined` or `rolled_back`."""
+    """`promoted`, `staged`, `quarantined`, or `rolled_back`."""
     said: list[VersionReport]
-    """The reports, the oldest first."""
+    """The reports, oldest first."""
 
 
 class StandingVersion(TypedDict):
     """The version that is used instead."""
 
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
 
 
 class WrongVersionDetails(TypedDict):
     """A version that was invalidated."""
 
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
-    """The generation."""
+    """The generation (version number)."""
     member: str
-    """The organization that made the version."""
+    """The organization that wrote the version."""
     state: WrongState
-    """`barred`, `marked`, `quarantined` or `rolled_back`."""
+    """`barred` (cannot be used), `marked` (tainted), `quarantined`, or `rolled_back`."""
     at: int
-    """When the newest report was signed."""
+    """When the latest report was signed."""
     causes: list[Term]
-    """The reports, each with the `member` that reported among its parameters."""
+    """The reports. Each has a `member` parameter that identifies who published it."""
     stands: StandingVersion | None
-    """The version that is used instead; null if there is none."""
+    """The version that is used instead. Null if there is none."""
     message: str
-    """A sentence that says what happened to the version."""
+    """A description of what happened to the version."""
     deed: str
-    """A sentence that says what to do."""
+    """A description of what to do."""
     commands: list[str]
-    """Commands that show more."""
+    """Commands that show more details."""
 
 
 # Reports of `comity adopt` and `comity exec`
 
 
 class AdoptedAsset(TypedDict):
-    """An asset whose data exist already."""
+    """An asset whose data already exists."""
 
     asset: str
     """The name of the asset in its project."""
     partitions: int
-    """The number of partitions that were adopted; 1 for an asset without partitions."""
+    """The number of partitions adopted, or 1 for an unpartitioned asset."""
     content: Literal["bound", "not bound"]
-    """Whether the records name the content, so that a later change is noticed."""
+    """Whether the records include a content hash, so that later changes are detected."""
 
 
 class NotAdopted(TypedDict):
-    """A selected asset, or some of its partitions, that did not enter lineage."""
+    """A selected asset, or some of its partitions, that was not adopted."""
 
     asset: str
     """The name of the asset in its project."""
     partitions: int
     """The number of partitions."""
     why: str
-    """The reason, in a sentence."""
+    """The reason."""
 
 
 class AdoptionReport(TypedDict):
-    """The report of `comity adopt`."""
+    """The result of `comity adopt`."""
 
     outcome: StepOutcome
     """The decision; `ungoverned` if there was nothing to decide."""
     intent: str
-    """The id of the statement that lists everything that was adopted. Assets for different purposes have a statement
-    each, and this is the last one."""
+    """The ID of the intent that lists everything that was adopted. Assets with different purposes get separate intents,
+    and this is the last one.
+    """
     adopted: list[AdoptedAsset]
-    """The assets that entered lineage."""
+    """The assets that were adopted."""
     known: int
-    """The number of versions that were in lineage before."""
+    """The number of versions that already had lineage."""
     left_out: list[NotAdopted]
-    """The assets that did not enter lineage."""
+    """The assets that were not adopted."""
     causes: list[Term]
-    """Why the outcome is less than `execute`."""
+    """Why the outcome is not `execute`."""
     needs: list[Term]
-    """The needs: any of them would help, if the outcome is `defer`."""
+    """If the outcome is `defer`, the requirements that would help unblock it."""
 
 
 class AssetUse(TypedDict):
-    """Steps of one person, agent or automation that read an asset for one purpose, and were to make one asset."""
+    """The steps in which one requester read an asset for one purpose in order to write one other asset."""
 
     who: str
-    """The person, agent or automation that asked for the steps."""
+    """The person, agent, or automation that requested the steps."""
     kind: str
-    """`person`, `agent` or `automation`; empty if this node does not hold the credential."""
+    """`person`, `agent`, or `automation`. Empty if this node does not have the credential."""
     member: str
-    """The organization of the steps."""
+    """The organization that ran the steps."""
     purpose: str
     """The purpose of the steps."""
     asset: str
-    """The whole id of the asset that the steps were to make."""
+    """The fully qualified ID of the asset that the steps were meant to write."""
     steps: int
     """The number of steps."""
     without_result: int
-    """The number of these steps without a result here. An own step made nothing. A partner's result has not reached
-    this node."""
+    """The number of these steps with no result on this node. Your own steps wrote nothing. For a partner's steps, this
+    node has not received the result.
+    """
     first: int
-    """When the first of these steps was done."""
+    """When the first of these steps ran."""
     last: int
-    """When the last of these steps was done."""
+    """When the last of these steps ran."""
     intent: str
-    """The id of the last step's intent."""
+    """The ID of the last step's intent."""
 
 
 class PartnerCopy(TypedDict):
-    """A copy of a version that a partner got."""
+    """A copy of a version that a partner received."""
 
     to: str
-    """The member that got the copy, or `*` for every member."""
+    """The member that received the copy, or `*` for every member."""
     at: int
-    """When the copy was released. For a fetched version: the time of the last fetch that this node knows."""
+    """When the copy was released or, for a fetched version, the time of the last fetch known to this node."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
     """The generation of the version."""
     actuation: str
-    """The id of the version's materialization record."""
+    """The ID of the version's materialization record."""
     approved_by: list[str]
-    """The SPIFFE ids of the people who approved this version. Approvals of all versions are not listed."""
+    """The SPIFFE IDs of the people who approved this version. Approvals that cover all versions are not listed."""
     fetched: bool
-    """Whether the writer's node gave the member the table. Otherwise the writer has made the copy."""
+    """True if the member fetched the table from the writer's node, or false if the writer made the copy."""
 
 
 class OnwardDelivery(TypedDict):
@@ -465,14 +472,14 @@ class OnwardDelivery(TypedDict):
 
 
 class ResultLook(TypedDict):
-    """A look at the rows of a result that waited for an approval."""
+    """A preview of the rows of a result that was awaiting approval."""
 
     who: str
-    """The SPIFFE id of the person."""
+    """The SPIFFE ID of the person."""
     at: int
-    """When the person asked for the rows."""
+    """When the person requested the preview."""
     partition: str
-    """The partition."""
+    """The partition key."""
     generation: int
     """The generation of the version."""
 
@@ -481,102 +488,104 @@ KeyRole: TypeAlias = Literal["permit", "write", "check", "look"]
 
 
 class KeyHolder(TypedDict):
-    """Somebody who got keys of a sealed asset, for one kind of work."""
+    """A recipient of keys to a sealed asset, for one kind of access."""
 
     who: str
-    """The SPIFFE id of the requester or the person. For a check, it is that of the node."""
+    """The SPIFFE ID of the requester or person or, for a check, of the node."""
     role: KeyRole
-    """`permit` for a step that reads, `write` for the step that made the version, `check`, or a person's `look`."""
+    """`permit` for a step that reads the version, `write` for the step that wrote it, `check` for a check, or `look`
+    for a person's preview.
+    """
     worker: str
-    """For a check: the worker whose token has asked; otherwise empty."""
+    """For a check, the worker whose token requested the key. Otherwise empty."""
     versions: int
     """The number of versions."""
     first: int
-    """When the first key was given."""
+    """When the first key was provided."""
     last: int
-    """When the last key was given."""
+    """When the last key was provided."""
 
 
 class AssetUses(TypedDict):
     """The uses of an asset, with their purposes."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition that was asked for; empty for all."""
+    """The requested partition. Empty for all partitions."""
     uses: list[AssetUse]
-    """The uses, the last first."""
+    """The uses, most recent first."""
     uses_more: int
-    """The number of further uses that are left out."""
+    """The number of additional uses that are not listed."""
     copies: list[PartnerCopy]
-    """The copies that partners got, the last first."""
+    """The copies that partners received, most recent first."""
     copies_more: int
-    """The number of further copies that are left out."""
+    """The number of additional copies that are not listed."""
     onward: list[OnwardDelivery]
-    """The onward deliveries whose records this node holds, most recent first."""
+    """The onward deliveries that this node has records of, most recent first."""
     looks: list[ResultLook]
-    """The looks of this organization's people at the rows of results, the last first."""
+    """The previews of result rows by people in your organization, most recent first."""
     looks_more: int
-    """The number of further looks that are left out."""
+    """The number of additional previews that are not listed."""
     keys: list[KeyHolder]
-    """Everybody who got a key, the last first. Only the writer's node knows all of them."""
+    """Everyone who received a key, most recent first. Only the writer's node has the complete list."""
     unknown: list[str]
-    """Sentences about uses that this node cannot know."""
+    """Notes about uses that this node cannot see."""
 
 
 class MadeFrom(TypedDict):
-    """An asset that was made from another one, directly or through several steps."""
+    """An asset that was derived from another asset, directly or indirectly."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     member: str
-    """The organization that made it."""
+    """The organization that wrote it."""
     steps: int
-    """The number of steps from the other asset to this one, on the shortest way."""
+    """The number of steps on the shortest path from the source asset to this one."""
     inputs: list[str]
-    """The assets on the way that it was made from."""
+    """Its direct inputs along the paths from the source asset."""
     versions: int
-    """The number of its versions that descend from the other asset."""
+    """The number of its versions that are derived from the source asset."""
     last: int
-    """When the newest of these versions was made."""
+    """When the latest of these versions was created."""
     actuation: str
-    """The id of that version's materialization record."""
+    """The ID of that version's materialization record."""
     copied_to: list[str]
-    """The members that got copies of these versions; `*` stands for every member."""
+    """The members that received copies of these versions. `*` stands for every member."""
 
 
 class OutOfDate(TypedDict):
-    """The versions of one asset that a withdrawal has put out of date."""
+    """The versions of one asset that are out of date because of a withdrawal."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     member: str
-    """The organization that made them. Only it can confirm their deletion."""
+    """The organization that wrote them. Only that organization can confirm their deletion."""
     versions: int
-    """Their number."""
+    """The number of versions."""
     had: list[str]
-    """The members that made them, got copies, or could read them in a step; `*` stands for every member."""
+    """The members that wrote them, received copies, or could read them in a step. `*` stands for every member."""
     copied: int
-    """The number of these versions with a copy on record."""
+    """The number of these versions that have a recorded copy."""
     copies_deleted: int
-    """The number of those of which the writer has signed that the exchange has no copy left."""
+    """The number of copied versions for which the writer has signed a record that no copy remains in the exchange."""
     deleted: int
-    """The number of versions of which the writer has signed that its store has no file left."""
+    """The number of versions for which the writer has signed a record that no file remains in its store."""
 
 
 class AssetsMade(TypedDict):
-    """The assets that were made from an asset."""
+    """The assets derived from an asset."""
 
     asset: str
-    """The whole asset id."""
+    """The fully qualified asset ID."""
     partition: str
-    """The partition that was asked for; empty for all."""
+    """The requested partition. Empty for all partitions."""
     made: list[MadeFrom]
-    """The assets, the nearest first."""
+    """The derived assets, nearest first."""
     out_of_date: list[OutOfDate]
-    """Those of them, and the asset itself, that have versions which are out of date."""
+    """The assets that have out-of-date versions, among the derived assets and the source asset itself."""
     unknown: list[str]
-    """Sentences about assets that this node cannot know."""
+    """Notes about assets that this node cannot see."""
 
 
 OutputState: TypeAlias = Literal[
@@ -599,46 +608,47 @@ class ExecOutput(TypedDict):
     """An output of a command."""
 
     asset: str
-    """The asset id."""
+    """The asset ID."""
     file: str
-    """The file or folder of the output."""
+    """The output's file or directory."""
     became: OutputState
     """The result: `promoted`, `kept_apart`, `taken_away`, `discarded`, `not_made`, `not_recorded`, `unanswered`,
-    `not_in_place` or `ungoverned`."""
+    `not_in_place`, or `ungoverned`.
+    """
     actuation: str
-    """The id of the output's materialization record; empty if there is none."""
+    """The ID of the output's materialization record. Empty if there is none."""
     causes: list[Term]
     """Why the output was not committed."""
     columns_withheld: list[str]
-    """The columns that the command wrote and Comity left out."""
+    """The columns that the command wrote and Comity removed."""
     rows_withheld: int
-    """The number of rows that the command wrote and Comity left out under an obligation."""
+    """The number of rows that the command wrote and Comity removed to meet an obligation."""
     changes: list[str]
-    """A sentence for each change that Comity made to the table under its permit, with the reason."""
+    """A description of each change that Comity made to the table under its permit, with the reason."""
 
 
 class ExecReport(TypedDict):
-    """The report of `comity exec`."""
+    """The result of `comity exec`."""
 
     outcome: StepOutcome
     """The decision. `ungoverned` means that no policy covers the step."""
     intent: str
-    """The id of the intent."""
+    """The ID of the intent."""
     run: str
-    """The id of the run. To go on with a deferred run, use it with `--run`."""
+    """The run ID. To resume a deferred run, pass it to `--run`."""
     permit: str
-    """The id of the permit; empty if there is none."""
+    """The ID of the permit. Empty if there is none."""
     way: Way
-    """How the command worked: `dry_run`, `sampled`, `isolated` or `staged`."""
+    """The execution mode: `dry_run`, `sampled`, `isolated`, or `staged`."""
     status: int | None
-    """The exit status of the command; null if the command was not started."""
+    """The exit status of the command. Null if the command was not started."""
     causes: list[Term]
-    """Why the outcome is less than `execute`."""
+    """Why the outcome is not `execute`."""
     needs: list[Term]
-    """Things that would help, such as an approval."""
+    """The unmet requirements, such as an approval."""
     votes: dict[str, str]
-    """By member: the mode of its vote, `silent`, or the code that says why it gave no vote."""
+    """Each member's vote, `silent` if it did not respond, or a code that explains why it did not vote."""
     inputs: dict[str, str]
-    """By name: the id of the materialization record that vouches for each input."""
+    """The ID of each input's materialization record, keyed by input name."""
     outputs: dict[str, ExecOutput]
-    """By name: the outputs."""
+    """The outputs, keyed by name."""

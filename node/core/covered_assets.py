@@ -43,7 +43,7 @@ class Reach(msgspec.Struct, frozen=True):
 
     def refusal(self, subject: str = "") -> Refused:
         """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
-        decides = "may govern" if self.assets is None else "decides"
+        decides = "may govern" if self.assets is None else "governs"
         role = f", which {decides} {subject}," if subject else ""
         message = f"The coalition {self.name}{role} is unavailable: {self.problem}"
         return Refused(OUT, message, 503, "Run `comity node doctor` to find out how to repair it.")

@@ -79,11 +79,11 @@ def _hint(intent: Intent, edition: Edition) -> str:
 
 def suggest_upgrade(coalition: str) -> str:
     """Return `upgrade_hint` as a complete sentence."""
-    return f"Upgrade {upgrade_hint(coalition)}"
+    return f"Upgrade the coalition {upgrade_hint(coalition)}"
 
 
 def upgrade_hint(coalition: str) -> str:
     return (
-        "once all of the coalition's nodes run this version of Comity: comity coalition upgrade --coalition"
+        "once all of its nodes run this version of Comity: comity coalition upgrade --coalition"
         f" {word(coalition)}"
     )

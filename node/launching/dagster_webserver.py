@@ -59,7 +59,7 @@ ENDED: Final = frozenset({"SUCCESS", "FAILURE", "CANCELED"})
 
 
 class OrchestratorError(ComityError):
-    """Dagster's webserver does not answer, or does not launch the run. The message is Dagster's own if it gave one."""
+    """The Dagster webserver did not respond or did not launch the run. Dagster's message is included, if any."""
 
 
 class OrchestratorUnreachableError(OrchestratorError):
@@ -70,7 +70,7 @@ class OrchestratorUnreachableError(OrchestratorError):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The place of a job: its code location and its repository."""
+    """A job's code location and repository."""
 
     location: str
     repository: str
@@ -79,7 +79,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A run to launch: a job, some of its assets, a partition, and its tags."""
+    """A run to launch, with its job, asset selection, partition, and tags."""
 
     place: Place
     assets: Sequence[str] = ()
@@ -90,7 +90,7 @@ class Launch:
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """The state of a run: Dagster's status, and the tags."""
+    """A run's Dagster status and tags."""
 
     run: str
     status: str
@@ -155,12 +155,13 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Webserver:
-    """Dagster's webserver by its address, such as `http://127.0.0.1:3000`. `headers` are part of every request.
+    """A client for the Dagster webserver at a URL such as `http://127.0.0.1:3000`.
 
-    It is reached through the proxy that the environment names, such as by `HTTPS_PROXY`.
+    `headers` are sent with every request. The client uses the proxy configured in the environment, such as in
+    `HTTPS_PROXY`.
 
     Raises:
-        ConfigError: this is not the address of a webserver, or a header is invalid.
+        ConfigError: the URL or a header is invalid.
     """
 
     url: str

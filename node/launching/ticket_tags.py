@@ -11,14 +11,14 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 TICKET_TAG: Final = "comity/ticket"
-"""Tag of a run: a signed launch ticket, in base64 on one line. Cut a longer one into pieces of 2,000 characters, for
-`comity/ticket`, `comity/ticket_2` and so on. Only the signature proves anything."""
+"""A run tag that contains a signed launch ticket as single-line base64. Split a longer ticket into 2,000-character
+pieces in `comity/ticket`, `comity/ticket_2`, and so on. Only the ticket's signature is trusted."""
 PART_CHARACTERS: Final = 2_000
 """Length of each tag but the last. It leaves room for the key, and for other databases."""
 
 
 def ticket_tags(ticket: bytes) -> dict[str, str]:
-    """The tags that hold a ticket, given as an encoded record: `comity/ticket`, `comity/ticket_2` and so on."""
+    """Return the tags (`comity/ticket`, `comity/ticket_2`, and so on) for a ticket given as an encoded record."""
     text = base64.b64encode(ticket).decode()
     parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
     return dict(zip(_keys(), parts, strict=False))

@@ -100,7 +100,7 @@ def _unsalted_lines(core: CoalitionCore, version: VersionRecord) -> Iterator[str
         " you decline."
     )
     if core.holdings.edition < Edition.FIFTH:
-        yield f"To salt the digests of new versions, upgrade {upgrade_hint(core.name)}"
+        yield f"To salt the digests of new versions, upgrade the coalition {upgrade_hint(core.name)}"
 
 
 def _everybody(core: CoalitionCore, version: VersionRecord) -> str:

@@ -22,7 +22,7 @@ OLDER_ROWS: Final = "; older-rows=possible"
 
 @dataclass(frozen=True, slots=True, order=True)
 class Replaced:
-    """A column whose values were replaced in a table, or in one that the table is made from."""
+    """A column whose values were masked, either in this table or in an upstream table."""
 
     code: str
     asset: str
@@ -66,7 +66,7 @@ class Replaced:
 
 @dataclass(frozen=True, slots=True)
 class Earlier:
-    """The replacements in the inputs of one output. `lists` of each has only those that the step reads, too."""
+    """The masking applied to one output's inputs. Each `lists` contains only the lists that the step also reads."""
 
     replaced: list[Replaced] = field(default_factory=list[Replaced])
     met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])

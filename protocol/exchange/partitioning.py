@@ -19,7 +19,7 @@ KEY_SEPARATOR: Final = "|"
 
 
 class TimeWindows(Form, frozen=True):
-    """Consecutive time windows, each of which begins at a tick of a cron schedule. Times are Unix seconds."""
+    """Consecutive time windows, each starting at a tick of a cron schedule. Times are in Unix seconds."""
 
     cron: ShortText
     key_format: ShortText

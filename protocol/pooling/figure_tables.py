@@ -80,7 +80,7 @@ _CAUSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class FigureCell:
-    """A text without control characters, and the finite bounds of its number, if it has any."""
+    """A cell's text, without control characters, and the finite bounds of its numeric value, if any."""
 
     text: str
     low: float | None = None

@@ -22,7 +22,7 @@ _Bytes = Annotated[bytes, msgspec.Meta(max_length=BUNDLE_BYTES_MAX)]
 
 
 class FiguresFile(Form, frozen=True, forbid_unknown_fields=True):
-    """JSON with the salt of its digest, or a sealed file, which has the salt inside."""
+    """A JSON file with the salt for its digest, or a sealed file, which contains its own salt."""
 
     content: _Bytes
     salt: Annotated[bytes, msgspec.Meta(min_length=CONTENT_SALT_BYTES, max_length=CONTENT_SALT_BYTES)] = b""

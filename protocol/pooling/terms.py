@@ -38,12 +38,12 @@ _IN_SQL: Final = {
 
 
 class Column(Form, frozen=True):
-    """A column that questions may use. They group and filter by a `key`, and sum a `measure`.
+    """A column that pooled queries can use. Queries group and filter by a `key`, and sum a `measure`.
 
-    `places` are the digits after the point of a decimal. `values` are all values of a key, as SQL casts them to text;
-    without any, it may have every value. `edges` ascend, and divide a measure into bins for medians: bin 0 lies
-    below the first edge, and each edge begins the next bin. `cutoffs` ascend, too: conditions may ask whether a
-    measure is below one of them. A policy's file calls the edges `bins`, and the cutoffs `edges`.
+    `places` is the number of decimal places. `values` lists all possible values of a key, as SQL casts them to text; if
+    it is empty, any value is allowed. `edges` divides a measure into bins for medians, in ascending order: bin 0 is
+    below the first edge, and each edge starts the next bin. `cutoffs` lists, in ascending order, the thresholds that a
+    filter can compare the measure against. In a policy file, `edges` is called `bins`, and `cutoffs` is called `edges`.
     """
 
     name: Name

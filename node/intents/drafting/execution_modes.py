@@ -168,7 +168,7 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
     unfit = () if all(output.samples for output in form.outputs) else ("sampled",)
     ways = least_harmful_first(way for way in serving.difference(unfit) if able or way == "staged")
     if not ways:
-        served = ", ".join(sorted(serving)) or "modes that every policy lists (currently none)"
+        served = ", ".join(sorted(serving)) or "none, because the policies have no mode in common"
         raise Refused(
             "way_not_possible",
             f"This step does not support any execution mode allowed for the purpose {purpose}. Allowed"
