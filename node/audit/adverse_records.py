@@ -36,13 +36,6 @@ ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verif
 _REPORTED: Final = ("actuation", "observation", "intent")
 """The kinds of records about which voters weigh a report."""
 _BY_KIND: Final = {"revocation": "revoked", "suspension": "suspended", "misbehaviour": "contradicted"}
-_WORDS: Final = {
-    "contradicted": "was shown to contradict another record of its author",
-    "failed": "was found wrong",
-    "marked": "was marked, because it was made from something that was found wrong,",
-    OUT_OF_DATE: "was put out of date by a change of a list",
-    "rolled_back": "was rolled back",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,34 +65,39 @@ class Finding:
         return " ".join((first, *(f"{name}={value}" for name, value in details.items() if value)))
 
     def sentence(self, past: PastGovernance) -> str:
-        body, header = self.record.body, self.record.header
+        """Return the finding as a sentence that begins in lowercase."""
+        body, header, words = self.record.body, self.record.header, past.words
         reason, since = getattr(body, "reason", ""), getattr(body, "compromised_since", 0)
         kind = self.target.header.kind
         is_withdrawn = self.what == "revoked" and kind in ("observation", "intent", "offer")
-        what = "was withdrawn" if is_withdrawn else _WORDS.get(self.what, f"was {self.what}")
-        return (
-            f"Found since: {_record_phrase(self.target, past)} {what} at {date_of(header.at)},"
-            f" by the word of {header.member}"
-            + (f", until {date_of(body.until)}" if self.what == "suspended" else "")
-            + (f" ({reason.replace('_', ' ')})" if reason not in ("", "withdrawn") else "")
-            + (f". Its key counts as stolen since {date_of(since)}." if since else ".")
+        what, has_reason = "withdrawn" if is_withdrawn else self.what, reason not in ("", "withdrawn")
+        return words(
+            "adverse.sentence",
+            record=_record_phrase(self.target, past),
+            event=words.sections["event"].get(what) or words("adverse.event", what=what),
+            at=date_of(header.at),
+            member=header.member,
+            until=words("adverse.until", at=date_of(body.until)) if what == "suspended" else "",
+            reason=words("adverse.reason", reason=reason.replace("_", " ")) if has_reason else "",
+            stolen=words("adverse.stolen", at=date_of(since)) if since else "",
         )
 
 
 def _record_phrase(record: Stored, past: PastGovernance) -> str:
-    kind, short = record.header.kind, record.id.hex()[:16]
+    kind, short, words = record.header.kind, record.id.hex()[:16], past.words
     if kind == "credential":
-        return f"the credential of {past.holder(record.id)[0]}"
+        return words("record.credential", holder=past.holder(record.id)[0])
     if kind == "offer":
-        return f"the offer {short} of the table {record.body.table}"
+        return words("record.offer", id=short, table=record.body.table)
     if kind == "actuation":
-        return f"version {short} of {assets_as_written(record.body.asset)}"
+        return words("record.version", id=short, asset=assets_as_written(record.body.asset))
     if kind == "observation" and record.body.claim in OUTCOMES:
-        what = "authorship" if record.body.claim == AUTHORED else "code review"
-        return f"the {what} {short} of {past.signer(record)}"
+        key = "record.authorship" if record.body.claim == AUTHORED else "record.review"
+        return words(key, id=short, signer=past.signer(record))
     if kind == "observation" and (who := past.approver(record)):
-        return f"the {'decline' if record.body.claim in (DECLINED, COPY_DECLINED) else 'approval'} of {who}"
-    return f"the {kind.replace('_', ' ')} {short} of {record.header.member}"
+        is_decline = record.body.claim in (DECLINED, COPY_DECLINED)
+        return words("record.decline" if is_decline else "record.approval", name=who)
+    return words("record.other", kind=words.format_name("kind", kind), id=short, member=record.header.member)
 
 
 class _Verified(dict[bytes, Any]):
@@ -168,7 +166,13 @@ class Findings:
         held = _Verified(self._find_verified)
         for row in vouched_rows(vouchings(permit, [group], held.get, self._past.governance(permit.epoch))):
             asset, signers = assets_as_written(row["asset"]), " ".join(row["signers"])
-            yield f"{row['name']} ({row['coalition'][:16]}) in {asset}: {signers}"
+            yield self._past.words(
+                "name.voucher",
+                name=row["name"],
+                coalition=row["coalition"][:16],
+                asset=asset,
+                signers=signers,
+            )
 
     def _on_authority(self, authority: bytes | None) -> list[Finding]:
         if authority is None:

@@ -45,7 +45,10 @@ class Bundler:
         self.fetches = 0
         stored = {epoch.signed().header.number: epoch for epoch in store.governance("epoch")}
         if not stored:
-            raise StoreError("the store holds no epoch of this coalition: start the node once")
+            raise StoreError(
+                "The store has no configuration version (epoch) for this coalition. Start the node once, and then try"
+                " again."
+            )
         self._epochs = [stored[number] for number in sorted(stored)]
         commits = {commit.id: commit for commit in store.governance("commit")}
         states = chain(tuple(e.signed() for e in self._epochs), (c.signed() for c in commits.values()))
@@ -99,7 +102,8 @@ class Bundler:
         governing = [self._past.governing.get(key) for key in governing_bodies(self._past.epochs, used)]
         if None in governing:
             raise StoreError(
-                "the store lacks the taxonomy or a policy of an epoch: let the node reach a partner"
+                "The store is missing the taxonomy or a policy for one of the coalition's epochs. Let the node connect"
+                " to a partner to fetch it, and then try again."
             )
         add(record.id for record in governing if record is not None)
         return held | self._commits, missing

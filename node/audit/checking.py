@@ -33,7 +33,6 @@ from comity.node.audit.rows_from_records import Matter
 from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
 from comity.node.audit.store_gaps import NAMED_MAX
 from comity.node.audit.tables import (
-    UNPROVED,
     finish_row,
     json_line,
     row_key,
@@ -105,7 +104,7 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
     for _, same in groupby(rows_in(folder), key=lambda row: row.record):
         rows = list(same)
         if (key := hash(rows[0].record)) in seen:
-            raise wrong(f"{LINES} has the rows of {rows[0].record[:16]} twice")
+            raise wrong(f"{LINES} lists the rows for record {rows[0].record[:16]} twice")
         seen.add(key)
         checking.compare(rows)
         for row in rows:
@@ -115,13 +114,13 @@ def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
         told("checking decisions", tally.rows, total)
     if sheet.hexdigest() != audit.files[CSV]:
         derived = chain([sheet_head(audit)], (sheet_line(audit, row) for row in rows_in(folder)))
-        raise wrong(f"{CSV} has other rows than {LINES}, {_difference(folder / CSV, derived)}")
+        raise wrong(f"{CSV} does not match the rows in {LINES}{_difference(folder / CSV, derived)}")
     if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
         # Another program might read a repeated key in another way.
         spelled = (json_line(audit, row) for row in rows_in(folder))
-        raise wrong(f"{LINES} is misspelled {_difference(folder / LINES, spelled)}")
+        raise wrong(f"{LINES} is not in canonical form{_difference(folder / LINES, spelled)}")
     if tally.totals() != audit.totals:
-        raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
+        raise wrong(f"the totals in {STATEMENT} do not match the rows in {LINES}")
     if verdict is None or not audit.is_derived:
         checking.result.reworded.add(PAGE)
         return checking.result
@@ -145,10 +144,10 @@ def _check_page(folder: Path, checked: CheckedReport, tally: Tally, verdict: Ver
     }
     for key, value in derived.items():
         if msgspec.json.encode(getattr(audit, key)) != msgspec.json.encode(value):
-            raise wrong(f"`{key}` in {STATEMENT} does not follow from the records")
+            raise wrong(f"`{key}` in {STATEMENT} does not match the signed records")
     page = page_of(audit, tally, verdict)
     if sha256(page).hex() != audit.files[PAGE]:
-        raise wrong(f"{PAGE} does not follow from the records, {_difference(folder / PAGE, [page])}")
+        raise wrong(f"{PAGE} does not match the signed records{_difference(folder / PAGE, [page])}")
 
 
 def _difference(path: Path, derived: Iterable[bytes]) -> str:
@@ -166,8 +165,8 @@ def _difference(path: Path, derived: Iterable[bytes]) -> str:
                 has, gives = (
                     line[begin:][:_QUOTED_MAX].decode(errors="replace").strip() for line in (actual, expected)
                 )
-                return f"in line {number}{section}: it has `{has}`, and should have `{gives}`"
-    return "and it was changed during the check"
+                return f" at line {number}{section}: expected `{gives}`, found `{has}`"
+    return ", and the file changed during verification"
 
 
 class _RowChecker:
@@ -193,8 +192,9 @@ class _RowChecker:
         """Require that the rows of one matter follow from their bundle, or say that they have none."""
         bundle, record = rows[0].bundle, rows[0].record
         if not bundle:
-            if any(row.bundle or UNPROVED not in row.own_word for row in rows):
-                raise wrong(f"a row of {record[:16]} has no bundle, and does not say so")
+            unproved = self.result.audit.words("own.unproved")
+            if any(row.bundle or unproved not in row.own_word for row in rows):
+                raise wrong(f"a row for record {record[:16]} has no bundle but is not marked as unverified")
             return
         if bundle != self._name:
             self._open(bundle)
@@ -210,7 +210,7 @@ class _RowChecker:
         for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.has(e)):
             if audit.v != 1:
                 raise wrong(
-                    f"{LINES} leaves out a row of {row.asset} under {record[:16]}: {row.outcome} at {row.at}"
+                    f"{LINES} is missing the `{row.outcome}` row for {row.asset} at {row.at} (record {record[:16]})"
                 )
             if rows_v1.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
                 self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row, audit.v)}")
@@ -227,7 +227,7 @@ class _RowChecker:
             is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
             # The page then marks the policies as the operator's word.
             if not (is_policy and self.result.unproved):
-                raise wrong(f"the statement lists {path}, which does not follow from the records")
+                raise wrong(f"{STATEMENT} lists {path}, which cannot be derived from the signed records")
 
     def _match_rows(self, rows: list[Row], derived: list[Row]) -> list[Row]:
         """Find each row among those that follow from the records. Returns the others."""
@@ -242,13 +242,13 @@ class _RowChecker:
                 for candidate in expected.get(row_key(row), ())
             ]
             differences = [_differences(row, candidate) for candidate in same] or [
-                ["asset, decision or answer"]
+                ["asset, decision, or answer"]
             ]
             fields = min(differences, key=len)
             if facts := [name for name in fields if name != "text" or self.result.audit.is_derived]:
                 raise wrong(
-                    f"{LINES}: the row of {row.asset} under {row.record[:16]} differs from its records in:"
-                    f" {', '.join(facts)}"
+                    f"{LINES}: the row for {row.asset} (record {row.record[:16]}) differs from the signed records in"
+                    f" these columns: {', '.join(facts)}"
                 )
             del expected[row_key(row)][differences.index(fields)]
             self.result.reworded.update((CSV, LINES) if fields else ())
@@ -260,11 +260,11 @@ class _RowChecker:
         if root is not None and root.header.kind == "intent":
             return matters.request(root, self._about, self._against, self._held.get)
         if root is None or not matters.is_about_copies(root):
-            raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
+            raise wrong(f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}")
         wanted = matters.id_of(row.versions[0]) if row.versions else b""
         version = next((target for target in self._targets if target.id == wanted), None)
         if not matters.can_know(root, version, self._held.get):
-            raise wrong(f"the record {row.record[:16]} is not by the writer of the version that it names")
+            raise wrong(f"record {row.record[:16]} was not signed by the writer of the version it refers to")
         return matters.copy(root, version, self._against, self._held.get)
 
     def _open(self, name: str) -> None:
@@ -287,7 +287,7 @@ class _RowChecker:
             )
         for path, data in rule_files(self._held.values()):
             if self._files.get(path) != sha256(data).hex():
-                raise wrong(f"{path} is not the text that the bundles hold")
+                raise wrong(f"{path} does not match the signed text in the bundles")
             self.derived_files.add(path)
         self._about = matters.by_subject(self._targets)
         adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))

@@ -73,15 +73,20 @@ class _Reading:
     def __init__(self, folder: Path, audit: Audit, roots: Roots) -> None:
         self._folder, self._audit, self.stated = folder, audit, audit.log or Stated()
         self._since, self._before = audit.question.since, audit.question.before
-        self.verdict, self._held = Verdict(), dict[bytes, Stored]()
+        self._words = audit.words
+        self.verdict, self._held = Verdict(words=audit.words), dict[bytes, Stored]()
         self.marks, self._places = self.verdict.marks, dict[bytes, int]()
         self._add = self.verdict.coverage.add
-        self._past = PastGovernance(self._held.get, audit.member, audit.made, names=audit.question.names)
+        self._past = PastGovernance(
+            self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+        )
         for name in self.stated.bundles:
             try:
                 bundle = verified_bundle(folder, name, roots)
             except (DecodeError, VerificationError) as exc:
-                self._add(f"The records of control do not verify: {exc}.")
+                # Formats up to 6 quote the error, whose text can change. Later formats give only its code.
+                code = exc.reason if isinstance(exc, VerificationError) else "malformed"
+                self._add(self._words("finding.bundle_invalid", error=exc, file=name, code=code))
                 continue
             self._held.update(bundle.held | {epoch.id: epoch for epoch in bundle.epochs})
             self._past.learn(bundle.epochs, bundle.held.values())
@@ -101,12 +106,9 @@ class _Reading:
                         self._places.setdefault(record, place)
             sound = {head for head in signed if roots[head.size] == head.root}
             if any(note is None for note, _ in notes):
-                self._add(f"A checkpoint of the log {origin} lacks the signature of its key.")
+                self._add(self._words("finding.unsigned_checkpoint", origin=origin))
             if wrong := sorted(head.size for head in signed - sound):
-                self._add(
-                    f"The log was changed: {origin} has {size} records, and they do not lead to the checkpoint"
-                    f" of {wrong[0]} records that the node has signed."
-                )
+                self._add(self._words("finding.log_changed", origin=origin, size=size, signed=wrong[0]))
             self.marks += (
                 mark for note, marks in notes if note and note.checkpoint in sound for mark in marks
             )
@@ -116,48 +118,43 @@ class _Reading:
             keys = {sha256(key_file_of(note)).hex() for note, _ in notes if note is not None}
             name = self.stated.file(origin, "vkey")
             if self._audit.files.get(name) not in (None, *keys):
-                self._add(f"The file {name} does not hold the key of the log.")
+                self._add(self._words("finding.wrong_key_file", file=name))
 
     def read_controls(self) -> None:
         """Check that each log begins where its predecessor ends, and derive the timeline."""
-        verdict, records = self.verdict, list(self.verdict.records.values())
+        verdict, records, words = self.verdict, list(self.verdict.records.values()), self._words
         controls = controls_among(self._held.values(), self._past)
         begins = {c.body.parameters.get("log"): c for c in controls if c.body.claim == "log_begins"}
         named = (begin.body.parameters.get(name) for begin in begins.values() for name in ("log", "previous"))
         for origin in sorted(map(str, set(named) - {None, *self.stated.logs})):
-            self._add(f"The node has signed that it kept the log {origin}, and that log is missing.")
+            self._add(words("finding.log_missing", origin=origin))
         for earlier, log in zip([None, *verdict.logs], verdict.logs, strict=False):
             begin = begins.get(log.origin)
             if begin is None or begin.id not in verdict.records:
-                self._add(f"The log {log.origin} lacks the record of its beginning.")
+                self._add(words("finding.no_beginning", origin=log.origin))
             elif earlier is not None:
                 ended = [begin.body.parameters.get(name) for name in ("previous", "size", "root")]
                 if ended != [earlier.origin, earlier.size, earlier.root]:
-                    self._add(f"The log {earlier.origin} is not the one that the next log says it continues.")
+                    self._add(words("finding.not_predecessor", origin=earlier.origin))
         first = begins.get(verdict.logs[0].origin) if verdict.logs else None
         if first is not None and first.header.at >= self._before:
-            verdict.doubt(
-                f"The log began at {date_of(first.header.at)}, after the period.", "enforced", "whole"
-            )
-        if lacking := Prunings(controls_among(records, self._past)).lacking:
+            verdict.doubt(words("doubt.log_after_period", at=date_of(first.header.at)), "enforced", "whole")
+        if lacking := Prunings(controls_among(records, self._past), words).lacking:
             self._add(lacking)
         timeline = timeline_of(records, self._past, self._since, self._before, dict(self._arrivals()))
         verdict.timeline = timeline.events
         verdict.doubts += timeline.doubts
         self._read_two_histories()
         if not verdict.logs:
-            verdict.doubt(
-                "The store has no log, so nothing proves that it is complete. Start the node once.",
-                "enforced",
-                "whole",
-            )
+            verdict.doubt(words("doubt.no_log"), "enforced", "whole")
 
     def _read_two_histories(self) -> None:
         verdict = self.verdict
         for proof in (record for record in self._held.values() if record.header.kind == "misbehaviour"):
             if shown := with_two_histories(proof.body, self.keys.certificates):
                 verdict.two_histories.append(shown.checkpoint.origin)
-                text = f"{proof.header.named(proof.id)} proves two histories of the log {shown.checkpoint.origin}."
+                record = self._words.describe_record(proof.header, proof.id)
+                text = self._words("doubt.two_histories", record=record, origin=shown.checkpoint.origin)
                 text = text[0].upper() + text[1:]
                 if shown.certificate in self.keys.own:
                     verdict.doubt(text, "enforced", "whole", "witnessed")
@@ -187,32 +184,29 @@ class _Reading:
             # Another node of the organization has its own log.
             has_other_node = len({certificate.node for certificate in self.keys.own}) > 1
             notes = self.verdict.remarks if has_other_node else self.verdict.gaps
-            notes.append(f"Own requests that this log lacks, and that are the operator's word: {unlogged}.")
+            notes.append(self._words("doubt.unlogged", count=unlogged))
 
     def read_headers(self, rows: Iterable[Row]) -> None:
         """Check the headers of the period. Without a filter, also that the rows leave out no request."""
-        verdict, total = self.verdict, self.stated.size
+        verdict, total, words = self.verdict, self.stated.size, self._words
         if self.stated.headers is None:
-            verdict.doubt(
-                "The report has no headers (--no-bundles). It does not prove that the records and rows are complete,"
-                " and its timeline lacks most revocations and suspensions.",
-                "enforced",
-                "whole",
-            )
+            verdict.doubt(words("doubt.no_headers"), "enforced", "whole")
             return
         verdict.shows = "rows" if self._audit.has_all_rows else "records"
         first, end = self.stated.headers
         begin, last = bounds(self.marks, self._since, self._before, total)
         if first > begin.place or end < last:
             self._add(
-                f"The report has the headers from {first} to {end}, and its period needs {begin.place} to {last}."
+                words(
+                    "finding.headers_too_few", first=first, end=end, needed_first=begin.place, needed_end=last
+                )
             )
         if begin.place:
-            who = begin.member or ("a key that is no member's" if begin.witness else "the node itself")
+            who = begin.member or words("proof.outside_key" if begin.witness else "proof.node_itself")
             verdict.remarks.append(
-                f"The first {begin.place} records existed at {date_of(begin.at)}, says {who}."
+                words("proof.existed", count=begin.place, at=date_of(begin.at), source=who)
             )
-        prunings = Prunings(controls_among(verdict.records.values(), self._past))
+        prunings = Prunings(controls_among(verdict.records.values(), self._past), words)
         has_begun, pruned = False, 0
         for place, record, header in headers_of(self._folder, self.stated):
             if header is None:
@@ -223,11 +217,11 @@ class _Reading:
             # An own record from before the period shows that the pruned records before it are older, too.
             pruned = 0 if is_own and header.at < self._since and not has_begun else pruned
             if is_of_timeline(header.kind, header.subject) and record not in verdict.records:
-                self._add(f"The timeline lacks {header.named(record)}.")
+                self._add(words("finding.not_in_timeline", record=words.describe_record(header, record)))
         if self._audit.has_all_rows:
             self._read_rows(rows, prunings.before)
         if pruned and prunings.before <= self._since < self._before:
-            verdict.doubt(f"A pruning has removed {pruned} records, which may be of the period.", "whole")
+            verdict.doubt(words("doubt.pruned_in_period", count=pruned), "whole")
 
 
 def add_late(verdict: Verdict, folder: Path, audit: Audit, marks: Sequence[Mark]) -> None:

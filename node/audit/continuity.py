@@ -17,6 +17,7 @@ from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_o
 from comity.node.audit.log_verdict import Log, Verdict
 from comity.node.audit.statement import Audit, audit_in
 from comity.node.audit.tables import rows_in
+from comity.node.audit.wording import NEWEST_FORM, load_wording
 from comity.node.audit.zipped import unpacked
 from comity.node.store.history import Heading
 from comity.protocol.bodies.control_changes import number_in
@@ -65,16 +66,19 @@ def earlier_report(
         except (DecodeError, VerificationError) as exc:
             if getattr(exc, "reason", "") == "roots_other":
                 raise ConfigError(
-                    f"--after {name} is of another coalition: name a report of this one"
+                    f"--after {name} is a report for a different coalition. Specify a report for this coalition."
                 ) from exc
             exc.args = (f"--after {name}: {exc}",)
             raise
         if audit is None or audit.log is None or not audit.log.logs:
             raise ConfigError(
-                f"--after {name} has no log, so nothing can continue it. Keep this report for the next"
+                f"--after {name} has no log, so it cannot be used as an earlier report. Omit --after this time, and"
+                " keep the newer report for the next comparison."
             )
         if audit.member != member:
-            raise ConfigError(f"--after {name} is a report of {audit.member}: name one of {member}")
+            raise ConfigError(
+                f"--after {name} is a report from {audit.member}. Specify a report from {member}."
+            )
         yield EarlierReport(name, folder, audit, audit.log, roots)
 
 
@@ -97,31 +101,44 @@ def check_after(
     has_timeline = stated.headers is not None and stated.after is None
     for record in (record for record in seen.records.values() if record.id not in verdict.records):
         if has_timeline or record.header.kind == "observation":
-            coverage.add(
-                f"The earlier report has {record.header.named(record.id)}, and this timeline lacks it."
-            )
+            described = _describe(record.id, record.header)
+            coverage.add(f"This report's timeline is missing {described}, which is in the earlier report.")
     size, made_at = earlier.stated.size, earlier.audit.made
     add_late(verdict, folder, audit, [*verdict.marks, Mark(size, made_at)])
     if coverage.missing_count > count:
         return False
-    verdict.remarks.append(f"This history continues all {size} records of the report of {date_of(made_at)}.")
+    verdict.remarks.append(
+        f"This log continues from the earlier report dated {date_of(made_at)} and includes all {size} of its records."
+    )
     return True
+
+
+def _describe(record: bytes, header: Heading | None) -> str:
+    """Return a reference to a record. Comparisons are never stored in a report, so they use the newest wording."""
+    return load_wording(NEWEST_FORM).describe_record(header, record) if header else f"record {record.hex()}"
 
 
 def _earlier_verdict(verdict: Verdict, audit: Audit, earlier: EarlierReport, progress: OnProgress) -> Verdict:
     """The verdict on an earlier report that can be compared."""
     if earlier.audit.made > audit.made:
-        raise ConfigError(f"--after {earlier.name} was made after this report: name the later report first")
+        raise ConfigError(
+            f"--after {earlier.name} is newer than the report being verified. Verify the newer report, and pass the"
+            " older one to --after."
+        )
     named = (audit.log or Stated()).after
     if named is not None and named != Earlier(earlier.digest, earlier.audit.made):
         raise ConfigError(
-            f"--after {earlier.name}: Comity cannot compare these reports. This short report has a proof only for"
-            f" another report, made at {date_of(named.made)}. Name that report, or ask for a whole report"
+            f"--after {earlier.name}: Comity cannot compare these reports. This short report can only be compared"
+            f" with the report that it continues, which is dated {date_of(named.made)}. Pass that report to --after, or"
+            " ask the operator for a full report."
         )
     seen = derive_verdict(earlier.folder, earlier.audit, earlier.roots, rows_in(earlier.folder), progress)
     nodes = [{log.node for log in logs if log.node} for logs in (seen.logs, verdict.logs)]
     if all(nodes) and nodes[0].isdisjoint(nodes[1]):
-        raise ConfigError(f"--after {earlier.name} is a report of {min(nodes[0])}: each node has its own log")
+        raise ConfigError(
+            f"--after {earlier.name} is a report from a different node ({min(nodes[0])}). Each node has its own log, so"
+            " specify a report from the same node."
+        )
     return seen
 
 
@@ -129,19 +146,19 @@ def _add_break(
     verdict: Verdict, seen: Verdict, log: Log, folder: Path, stated: Stated, earlier: EarlierReport
 ) -> None:
     """Add that a log does not continue. Only two whole reports show which records are gone."""
-    add, text = verdict.coverage.add, "This history does not continue the earlier report"
+    add, text = verdict.coverage.add, f"The log {log.origin} does not continue from the earlier report"
     later = next((later for later in verdict.logs if later.origin == log.origin), None)
     if stated.subtrees or earlier.stated.subtrees:
-        add(f"{text} in {log.origin}. Only two whole reports can name the records that differ.")
+        add(f"{text}. To identify the records that differ, compare two full reports instead of short ones.")
         return
     ids = (record for _, record in (ids_of(folder, stated, log.origin) if later else ()))
     leaves = enumerate(ids_of(earlier.folder, earlier.stated, log.origin))
     same = next((index for index, (_, record) in leaves if record != next(ids, b"")), 0)
     what, gone = _removed_or_moved(earlier.folder, earlier.stated, log.origin, same, folder, stated)
     why = _explain_break(verdict, seen, log, later, same, next(iter(gone.values()), None))
-    add(f"{text} after {same} records of {log.origin}. {why}")
+    add(f"{text}: the two differ after the first {same} records. {why}")
     for record, header in gone.items():
-        add(f"{what}: {header.named(record) if header else f'record {record.hex()}'}.")
+        add(f"{what}: {_describe(record, header)}.")
 
 
 def _removed_or_moved(
@@ -159,7 +176,7 @@ def _removed_or_moved(
         lacking = sets.execute(first, (GONE_NAMED_MAX,)).fetchall()
     gone: dict[bytes, Heading | None] = dict.fromkeys(record for (record,) in lacking or moved)
     gone |= {record: header for _, record, header in headers_of(earlier, old) if record in gone}
-    return "Removed or changed" if lacking else "Now at another place", gone
+    return "Removed or changed" if lacking else "Moved to a different log position", gone
 
 
 def _explain_break(
@@ -167,19 +184,22 @@ def _explain_break(
 ) -> str:
     """Say what the signed records show about a log that differs after its first `same` leaves."""
     if new is not None and same < min(old.signed, new.signed):
-        return "The node has signed two histories: each report has a checkpoint that contradicts the other."
+        return "The node signed two conflicting histories: the checkpoints in the two reports contradict each other."
     begins = (record for record in verdict.controls("log_begins") if record.id not in seen.records)
     for parameters in (record.body.parameters for record in begins):
         backup, restored = number_in(parameters, "backup"), number_in(parameters, "restored")
         if restored and (first is None or first.at >= backup - LATE_S):
-            return f"A signed restore explains the loss: at {date_of(restored)}, to its state of {date_of(backup)}."
+            return (
+                f"A signed restore record explains the loss: at {date_of(restored)}, the node was restored to its state"
+                f" as of {date_of(backup)}."
+            )
         if parameters.get("cause") == "lost" and new is None:
-            return "The node has signed that its store was lost."
+            return "The node signed a statement that its store was lost."
     if any(loss.body.parameters.get("log") == old.origin for loss in verdict.controls("records_lost")):
-        return "The node has signed that it lost records of that log."
+        return "The node signed a statement that it lost records from that log."
     if same >= old.signed:
         return (
-            "No checkpoint of the earlier report covers these records. A node that was killed may lose such records"
-            " in a power cut, and a removal looks the same."
+            "These records were not covered by a checkpoint in the earlier report. A node can lose such records if it"
+            " is stopped by a power failure, and that is indistinguishable from deliberate removal."
         )
     return "No signed record explains the change."

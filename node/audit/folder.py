@@ -38,18 +38,21 @@ STATEMENT: Final = "statement.json"
 PROOF: Final = "statement.bundle"
 ROOTS: Final = "roots.toml"
 _NAME: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
-_CONVERTED: Final = ". If a program has saved it or converted its line ends, verify the original"
+_CONVERTED: Final = (
+    ". If a program re-saved the file or converted its line endings, verify the original instead"
+)
 T = TypeVar("T")
 
 
 class Statement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
-    `v` is 6 for a report, 5 for one without `classes_left`, 4 for one whose sentences are unchecked, 3 for one without
-    reviewers, and 2 for one without a log. It is 1 for usage, and for the reports of `rows_v1`.
+    `v` is 7 for a report, 6 for one in the earlier wording, 5 for one without `classes_left`, 4 for one whose sentences
+    are unchecked, 3 for one without reviewers, and 2 for one without a log. It is 1 for usage, and for the reports of
+    `rows_v1`.
     """
 
-    v: Literal[1, 2, 3, 4, 5, 6] = 1
+    v: Literal[1, 2, 3, 4, 5, 6, 7] = 1
     claim: Literal["audit", "usage"]
     member: str
     coalition: str
@@ -66,7 +69,7 @@ def new_folder(out: Path) -> Generator[Path, None, None]:
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise ConfigError(
-            f"{out}: this exists already, and nothing was written. Name a new folder with --out"
+            f"{out} already exists, so nothing was written. Use --out to specify a new or empty directory."
         )
     place = out.resolve()
     place.parent.mkdir(parents=True, exist_ok=True)
@@ -116,7 +119,7 @@ def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
     try:
         report = verify_bundle(data, roots, ENGINES)
     except DecodeError as exc:
-        raise DecodeError(f"{name} is no bundle, or is damaged") from exc
+        raise DecodeError(f"{name} is corrupt or is not a bundle") from exc
     except VerificationError as exc:
         exc.args = (f"{name}: {exc}",)
         raise
@@ -134,7 +137,9 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
         DecodeError, VerificationError: something in the folder is not as it was signed.
     """
     if not (folder / STATEMENT).is_file():
-        raise ConfigError(f"{folder} has no {STATEMENT}: name a folder of `comity audit` or `comity usage`")
+        raise ConfigError(
+            f"{folder} does not contain {STATEMENT}. Specify a directory created by `comity audit` or `comity usage`."
+        )
     proof = verified_bundle(folder, PROOF, roots)
     signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
     if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
@@ -145,7 +150,7 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
     if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(
         certificate, NodeCertificate
     ):
-        raise wrong(f"no node of {statement.member} has signed {STATEMENT}")
+        raise wrong(f"{STATEMENT} was not signed by a node that belongs to {statement.member}")
     for name, digest in statement.files.items():
         if not _NAME.fullmatch(name) or not (folder / name).is_file():
             raise wrong(f"the file {name} is missing")
@@ -159,7 +164,9 @@ def decoded(data: bytes, form: type[T], name: str) -> T:
     try:
         return msgspec.json.decode(data, type=form)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
-        raise DecodeError(f"{name} cannot be read, perhaps because a newer version wrote it: {exc}") from exc
+        raise DecodeError(
+            f"{name} could not be parsed, possibly because it was written by a newer version of Comity: {exc}"
+        ) from exc
 
 
 def wrong(detail: str) -> VerificationError:

@@ -7,37 +7,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Literal, get_args
 
 from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Part
+from comity.node.audit.wording import Wording
 from comity.protocol.writing.toml_values import date_of
-
-_QUESTIONS: Final[dict[Part, str]] = {
-    "enforced": "Rules were enforced",
-    "whole": "The history is whole",
-    "witnessed": "Others confirm it",
-}
-_SHOWS: Final = {
-    "rows": "The log lists each record of the period, and the rows were compared with that list.",
-    "records": "The report has a filter. Its log shows only that no record is missing, not that all rows are here.",
-}
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
     """A part of the headline, with at least one reason. *No* means that the report does not show it."""
 
+    words: Wording
     part: Part
     is_yes: bool
     reasons: list[str]
     until: int = 0
 
     def in_words(self) -> str:
-        until = f", {'' if self.is_yes else 'only '}up to {date_of(self.until)}" if self.until else ""
-        return f"{_QUESTIONS[self.part]}: {'yes' if self.is_yes else 'no'}{until}."
+        question = self.words(f"question.{self.part}")
+        if self.until:
+            key = "headline.yes_until" if self.is_yes else "headline.no_until"
+            return self.words(key, question=question, at=date_of(self.until))
+        return self.words("headline.yes" if self.is_yes else "headline.no", question=question)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,21 +54,20 @@ class Headline:
 
 def headline_of(audit: Audit, verdict: Verdict, unproved: int) -> Headline:
     """The headline of a report in which no bundle proves `unproved` rows."""
-    against: dict[Part, list[str]] = {part: [] for part in _QUESTIONS}
+    words = audit.words
+    against: dict[Part, list[str]] = {part: [] for part in get_args(Part)}
     if count := verdict.coverage.missing_count:
-        against = {part: [f"Records are missing or were changed. Findings: {count}."] for part in _QUESTIONS}
+        against = {part: [words("headline.findings", count=count)] for part in against}
     for doubt in verdict.reasons():
         for part in doubt.parts:
             against[part].append(attributed(doubt.text, audit))
     against["whole"] += verdict.gaps
     if unproved:
-        against["whole"].append(
-            f"Rows that no bundle proves, and that are the operator's word: {unproved:,}."
-        )
-    enforced = _answer("enforced", against, _why_enforced(audit))
-    rows = "Each request is listed." if audit.has_all_rows else "The choice of rows is the operator's word."
-    log = "The log" if verdict.confirmation.until else "The log, for which only the operator vouches,"
-    whole = _answer("whole", against, f"{log} lacks no record of the period. {rows}")
+        against["whole"].append(words("headline.unproved", count=unproved))
+    enforced = _answer(words, "enforced", against, _why_enforced(audit))
+    rows = words("headline.all_rows" if audit.has_all_rows else "headline.chosen_rows")
+    log = words("headline.whole_witnessed" if verdict.confirmation.until else "headline.whole_unwitnessed")
+    whole = _answer(words, "whole", against, f"{log} {rows}")
     witnessed = _witnessed_answer(audit, verdict, against["witnessed"])
     answers = enforced, whole, witnessed
     if any(against.values()):
@@ -91,14 +85,12 @@ def _omits_the_past(audit: Audit) -> bool:
 
 
 def _why_enforced(audit: Audit) -> str:
-    text = "The log shows no time in the period with enforcement turned off."
-    return (
-        f"{text} That it was on at the beginning is the operator's word." if _omits_the_past(audit) else text
-    )
+    text = audit.words("headline.enforced")
+    return f"{text} {audit.words('headline.enforced_at_start')}" if _omits_the_past(audit) else text
 
 
-def _answer(part: Part, against: dict[Part, list[str]], otherwise: str) -> Answer:
-    return Answer(part, not against[part], against[part] or [otherwise])
+def _answer(words: Wording, part: Part, against: dict[Part, list[str]], otherwise: str) -> Answer:
+    return Answer(words, part, not against[part], against[part] or [otherwise])
 
 
 def _is_own_word(verdict: Verdict) -> bool:
@@ -116,90 +108,98 @@ def _members_behind(audit: Audit, verdict: Verdict) -> list[str]:
 
 def _witnessed_answer(audit: Audit, verdict: Verdict, against: list[str]) -> Answer:
     until, last = verdict.confirmation.until, audit.question.before - 1
-    latest = max(until.values(), default=0)
+    latest, words = max(until.values(), default=0), audit.words
     if against:
-        return Answer("witnessed", is_yes=False, reasons=against)
+        return Answer(words, "witnessed", is_yes=False, reasons=against)
     if confirming := [name for name, at in until.items() if at >= max(last, 1)]:
-        text = f"{', '.join(confirming)} cosigned the log of the whole period against later changes."
+        text = words("headline.cosigned", names=", ".join(confirming))
         if behind := _members_behind(audit, verdict):
-            text += f" {', '.join(behind)} did not, and may know another history."
-        return Answer("witnessed", is_yes=True, reasons=[text], until=latest)
+            text += " " + words("headline.not_cosigned", names=", ".join(behind))
+        return Answer(words, "witnessed", is_yes=True, reasons=[text], until=latest)
     if _is_own_word(verdict):
-        text, latest = "The coalition has one member, so this report is the operator's word.", 0
+        text, latest = words("headline.one_member"), 0
     elif latest:
-        text = "The rest of the period is the operator's word."
+        text = words("headline.rest_unconfirmed")
     elif until:
-        text = "No witness confirms which records of the log belong to the period."
+        text = words("headline.period_unconfirmed")
     else:
-        text = "The report has no cosignature of another member, so it is the operator's word."
-    return Answer("witnessed", is_yes=False, reasons=[text], until=latest)
+        text = words("headline.no_cosignature")
+    return Answer(words, "witnessed", is_yes=False, reasons=[text], until=latest)
 
 
 def attributed(text: str, audit: Audit) -> str:
     """A finding or a doubt, marked if the operator has written it."""
-    is_stated = text in audit.coverage.missing or text in audit.coverage.uncovered
-    return f"The operator's word: {text}" if is_stated else text
+    coverage = audit.coverage
+    is_stated = text in coverage.missing or text in coverage.uncovered or text in coverage.restore_notes
+    return audit.words("headline.attributed", text=text) if is_stated else text
+
+
+def describe_filters(audit: Audit) -> Iterator[str]:
+    """Yield a line for each condition of a report's filter."""
+    words = audit.words
+    for field, name in words.sections["filter"].items():
+        if values := getattr(audit.question, field):
+            yield words("page.filter", name=name, values=words("page.either").join(values))
 
 
 def not_covered(audit: Audit, verdict: Verdict) -> Iterator[str]:
     """The limits of a report, for its first screen."""
-    yield (
-        "Work outside of Comity, which applies the rules. Data sets (assets) without rules, and steps in audit mode,"
-        " which turns enforcement off."
-    )
-    yield "Other servers (nodes) and coalitions, the content of the data, and whether the rules are adequate."
+    words = audit.words
+    yield words("limits.outside")
+    yield words("limits.others")
     if earlier := (audit.log or Stated()).after:
-        yield f"Earlier periods. Verify also --after the report that the operator dates {date_of(earlier.made)}."
-    hidden = ["work that the node never logged, or a second log"]
-    if verdict.confirmation.until:
-        hidden.append("records that no witness confirms")
-    else:
-        hidden.append("any record, by writing the log anew")
+        yield words("limits.earlier", at=date_of(earlier.made))
+    hidden = [
+        words("limits.unlogged"),
+        words("limits.unwitnessed" if verdict.confirmation.until else "limits.rewritten"),
+    ]
     if not audit.has_all_rows:
-        hidden.append("rows, because the report has a filter or no bundles")
+        hidden.append(words("limits.rows"))
     if _omits_the_past(audit):
-        hidden.append("events before the period")
+        hidden.append(words("limits.past"))
     if not verdict.confirmation.is_alone:
-        hidden.append("decisions on partners' requests")
-    hidden.append("that a result or a key was later found to be bad")
-    yield f"The operator could have hidden: {'; '.join(hidden)}."
+        hidden.append(words("limits.partners"))
+    hidden.append(words("limits.findings"))
+    yield words("limits.hidden", items="; ".join(hidden))
 
 
 def proofs(audit: Audit, verdict: Verdict) -> Iterator[str]:
     """How far the log is proved, and by whom."""
-    stated, confirmation = audit.log or Stated(), verdict.confirmation
+    stated, confirmation, words = audit.log or Stated(), verdict.confirmation, audit.words
     if not verdict.logs:
-        yield "The store has no log."
+        yield words("proof.no_log")
         return
-    if verdict.shows in _SHOWS and not verdict.coverage.missing_count:
-        yield _SHOWS[verdict.shows]
+    if verdict.shows != "ids" and not verdict.coverage.missing_count:
+        yield words("proof.rows" if verdict.shows == "rows" else "proof.records")
     if verdict.has_losses:
-        yield "The node has signed that it pruned or lost records, in this period or at another time."
+        yield words("proof.losses")
     if stated.after is None:
-        yield "The report has all ids of the log. `comity verify --after` can compare it with any earlier report."
+        yield words("proof.all_ids")
     else:
-        yield (
-            f"This short report names the report of {date_of(stated.after.made)} (the operator's word). Only"
-            " `comity verify --after` with that report proves that none of its ids was removed. The node has not"
-            " checked that it still holds the records of other periods."
-        )
+        yield words("proof.short", at=date_of(stated.after.made))
     for name, until in confirmation.until.items():
         is_member = any(mark.member == name for mark in verdict.marks)
-        who = f"the member {name}" if is_member else f"{name}, whose key you have named,"
-        yield f"Witnessed by {who} {f'up to {date_of(until)}' if until else 'without proof of the period'}."
+        who = words("proof.member" if is_member else "proof.named_key", name=name)
+        yield words(
+            "proof.witnessed_until" if until else "proof.witnessed_undated", witness=who, at=date_of(until)
+        )
     for key in confirmation.unconfirmed:
-        yield f"Unconfirmed, and not counted: the key {key}. If its owner confirms it to you, name it with --witness."
-    node = verdict.logs[-1].node.removeprefix("spiffe://") or "the node"
+        yield words("proof.unconfirmed", key=key)
+    node = verdict.logs[-1].node.removeprefix("spiffe://") or words("proof.the_node")
     if begun := [record.header.at for record in verdict.controls("log_begins")]:
-        yield f"The log began at {date_of(begun[0])}."
-    yield f"Records in the log of {node}: {stated.size}. Not witnessed, and so only its word: {verdict.unwitnessed}."
+        yield words("proof.began", at=date_of(begun[0]))
+    yield words("proof.size", node=node, size=stated.size, unwitnessed=verdict.unwitnessed)
     yield from verdict.remarks
     if verdict.late_count:
-        yield f"Late records: {verdict.late_count}."
+        yield words("proof.late_count", count=verdict.late_count)
     for late in verdict.late:
-        yield (
-            f"Late: the {late.kind.replace('_', ' ')} {late.record[:16]} of {late.member} states {date_of(late.at)},"
-            f" and the log still lacked it at {date_of(late.absent)}."
+        yield words(
+            "proof.late",
+            kind=words.format_name("kind", late.kind),
+            id=late.record[:16],
+            member=late.member,
+            at=date_of(late.at),
+            absent=date_of(late.absent),
         )
 
 

@@ -68,14 +68,16 @@ class Stated(msgspec.Struct, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.subtrees and self.after is None:
-            raise ValueError("only a report that names an earlier report may leave out ids")
+            raise ValueError("only a report that continues an earlier report can omit record IDs")
         for origin, subtrees in self.subtrees.items():
             end = 0
             for first, leaves, _ in subtrees:
                 if list(subtrees_between(first, first + leaves)) != [(first, leaves)]:
-                    raise ValueError(f"the leaves from {first} on are not a subtree")
+                    raise ValueError(f"the leaves starting at {first} do not form a subtree")
                 if not end <= first <= self.logs.get(origin, 0) - leaves:
-                    raise ValueError(f"the subtree at {first} overlaps another, or leaves its log")
+                    raise ValueError(
+                        f"the subtree at {first} overlaps another subtree or extends past the end of its log"
+                    )
                 end = first + leaves
 
     @property
@@ -197,7 +199,7 @@ def lines_of(path: Path) -> Iterator[bytes]:
             try:
                 yield binascii.a2b_base64(line)
             except binascii.Error as exc:
-                raise wrong(f"log/{path.name} has a line that is not base64") from exc
+                raise wrong(f"log/{path.name} contains a line that is not valid Base64") from exc
 
 
 def ids_of(
@@ -208,7 +210,9 @@ def ids_of(
         path, runs = folder / stated.file(origin, "ids"), list(stated.runs(origin))
         *offsets, count = accumulate(map(len, runs), initial=0)
         if path.stat().st_size != count * DIGEST_BYTES:
-            raise wrong(f"log/{path.name} does not have the {count} ids that the statement counts")
+            raise wrong(
+                f"log/{path.name} should contain {count} record IDs according to statement.json, but does not"
+            )
         with path.open("rb") as file:
             for offset, run in zip(offsets, runs, strict=True):
                 if places := range(max(run.start, within.start), min(run.stop, within.stop)):
@@ -241,7 +245,7 @@ def headers_of(folder: Path, stated: Stated) -> Iterator[tuple[int, bytes, Headi
         count += 1
         yield place, record, heading_of(record, next(lines, b""))
     if count < len(places):
-        raise wrong(f"the report lacks ids in the range of {HEADERS}")
+        raise wrong(f"the report is missing record IDs for the range that {HEADERS} covers")
 
 
 def scratch_database(tables: str) -> closing[sqlite3.Connection]:

@@ -13,6 +13,7 @@ import msgspec
 from comity.node.audit.log_files import Mark
 from comity.node.audit.store_gaps import Coverage
 from comity.node.audit.timeline import Doubt, Event, Part
+from comity.node.audit.wording import Wording
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Epoch
 
@@ -76,6 +77,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     """The state of a report's log.
 
     Attributes:
+        words: the frozen wording of the report's format.
         coverage: the findings that follow from the files, and then those that the node states.
         doubts: the other reasons why `enforced` is false. Those without parts are about witnesses.
         gaps: why the rows may be wrong although the log is whole. `remarks` do not change the headline.
@@ -85,6 +87,7 @@ class Verdict(msgspec.Struct, kw_only=True):
         two_histories: the logs, of any member, for which the report has a proof of two histories.
     """
 
+    words: Wording
     coverage: Coverage = msgspec.field(default_factory=Coverage)
     doubts: list[Doubt] = []
     gaps: list[str] = []
@@ -112,9 +115,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 
     def reasons(self) -> list[Doubt]:
         """All doubts, with those that late records and the node's own notes raise."""
-        late = (
-            f"Late records of the node's own key: {self.own_late_count}. No checkpoint confirms their times."
-        )
+        late = self.words("doubt.own_late", count=self.own_late_count)
         # The store notes each copy. A signed restore says more, and witnesses show whether a copy was whole.
         is_known = self.witnesses or any(event.what == "restore" for event in self.timeline)
         copied = [] if is_known else self.coverage.restores()
@@ -133,9 +134,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 
     def no_events(self) -> str:
         """The sentence in the place of an empty timeline."""
-        return (
-            "The report shows none, and it may lack some." if self.shows == "ids" else "The period has none."
-        )
+        return self.words("proof.no_events_shown" if self.shows == "ids" else "proof.no_events")
 
     @property
     def is_undoubted(self) -> bool:
@@ -145,11 +144,11 @@ class Verdict(msgspec.Struct, kw_only=True):
     def in_words(self) -> str:
         """The headline of the earlier forms, which `--json` keeps."""
         if self.coverage.missing_count:
-            return f"The history is not whole. Findings: {self.coverage.missing_count}."
+            return self.words("summary.findings", count=self.coverage.missing_count)
         if not self.is_undoubted:
-            return "This report does not show that rules were enforced, and the log whole, for the entire period."
-        alone = "" if self.confirmation.until else " No witness confirms this."
-        return f"Rules were enforced, and the log is whole and unpruned, for the entire period.{alone}"
+            return self.words("summary.doubted")
+        alone = "" if self.confirmation.until else f" {self.words('summary.unwitnessed')}"
+        return self.words("summary.undoubted") + alone
 
     def value(self) -> dict[str, Any]:
         """The keys of `--json`."""

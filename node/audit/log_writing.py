@@ -70,7 +70,8 @@ class LogWriter:
             # A record that came back from a partner may be no leaf, unless its key had begun a log here.
             is_due = is_numbered or "logged" in KINDS[kind].traits or header.key in begun
             if scan.logs and place is None and is_due:
-                coverage.add(f"The log lacks {header.named(record)}, which the store holds.")
+                described = audit.words.describe_record(header, record)
+                coverage.add(f"The log is missing {described}, which is in the store.")
             if header.coalition != store.coalition:
                 continue
             # This scan has not seen the older intents.
@@ -85,14 +86,14 @@ class LogWriter:
                 scan.note_matter(b"".join(header.subject[:1]), header.at)
         self._places = [place for place, _ in wanted]
         self._records = list(filter(None, (store.find(record) for _, record in sorted(wanted))))
-        self._prunings = Prunings(controls_among(self._records, given.past))
+        self._prunings = Prunings(controls_among(self._records, given.past), audit.words)
         self.pruned = self._prunings.before if scan.logs else store.pruned_before()
         if scan.is_set_back:
             coverage.add(
-                "The node has signed a checkpoint that its store does not lead to: its disk was set back."
-                " Stop the node, and run `comity key renew --organization-key FILE`."
+                "The store does not match a checkpoint that the node signed, which means that the disk was reverted to"
+                " an earlier state. Stop the node and run `comity key renew --organization-key FILE`."
             )
-        told("looking for gaps among the node's own records", 0, 0)
+        told("checking for gaps in the node's own records", 0, 0)
         check_own(coverage, store, since, self.pruned, scan.numbers)
 
     def write(self, folder: Path, asked: Checkpointed, *, with_headers: bool) -> None:
@@ -135,8 +136,8 @@ class LogWriter:
             roots = roots_of(folder, stated, head.origin, [head.size]) if head.origin in stated.logs else {}
             if roots.get(head.size) != head.root:
                 self._coverage.add(
-                    f"The store does not continue the earlier report in {head.origin}. Records were lost or"
-                    " changed, as after a restore. The next report can continue this one."
+                    f"The log {head.origin} does not continue from the earlier report. Records were lost or modified,"
+                    " which can happen after a restore. You can use this report as the starting point for the next one."
                 )
 
     def _range_of_headers(self, marks: Sequence[Mark], size: int) -> tuple[int, int]:
@@ -228,7 +229,8 @@ class LogWriter:
             (folder / stated.bundles[-1]).write_bytes(sources.bundler.encoded(part, held))
         for record in records:
             if record.id in sources.bundler.unproved:
-                self._coverage.add(f"The store lacks the authority for {record.header.named(record.id)}.")
+                described = self._audit.words.describe_record(record.header, record.id)
+                self._coverage.add(f"The store is missing the records that authorize {described}.")
 
 
 def _names_nobody(record: Stored, certificates: set[bytes]) -> bool:

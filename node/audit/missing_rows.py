@@ -48,12 +48,10 @@ def add_missing_rows(verdict: Verdict, folder: Path, audit: Audit, rows: Iterabl
             else:
                 search.look_up_observation(record, header, body)
         for (what,) in sets.execute("SELECT what FROM absent"):
-            verdict.coverage.add(f"No row shows {what}.")
+            verdict.coverage.add(audit.words("finding.no_row", record=what))
         (unlogged,) = sets.execute("SELECT count(*) FROM unlogged").fetchone()
     if search.without_version:
-        verdict.gaps.append(
-            f"Looks, waiting results and deletions that no row shows: {search.without_version}."
-        )
+        verdict.gaps.append(audit.words("doubt.without_version", count=search.without_version))
     return int(unlogged)
 
 
@@ -87,26 +85,29 @@ class _Search:
             self._run("DELETE FROM absent WHERE intent = ? AND at = ?", (subject, header.at - 1))
         if header.at >= self._audit.question.before:
             return
+        words = self._audit.words
         if kind == "vote":
-            self._require(subject, f"intent {subject}, on which the node voted")
+            self._require(subject, words("finding.voted_intent", id=subject))
         elif kind == "permit":
-            self._require(record.hex(), header.named(record), subject, header.at)
+            self._require(record.hex(), words.describe_record(header, record), subject, header.at)
         elif kind in ("intent", "refusal") or header.outcome == "promoted":
-            self._require(record.hex(), header.named(record))
+            self._require(record.hex(), words.describe_record(header, record))
         elif header.outcome in ("rolled_back", "quarantined") and self._is_shown(subject):
-            self._require(f"{header.outcome} {subject}", header.named(record))
+            self._require(f"{header.outcome} {subject}", words.describe_record(header, record))
 
     def look_up_observation(self, record: bytes, header: Heading, body: bytes) -> None:
-        observation = with_body(record, header, (b"", b"", body))
+        observation, words = with_body(record, header, (b"", b"", body)), self._audit.words
+        described = words.describe_record(header, record)
         if observation is None:
-            self._require(f"body {record.hex()}", f"{header.named(record)}, as {OBSERVATIONS} lacks its body")
+            described = words("finding.body_missing", record=described, file=OBSERVATIONS)
+            self._require(f"body {record.hex()}", described)
         elif is_answer(observation):
             if any(self._is_shown(f"request {subject.hex()}") for subject in header.subject):
-                self._require(record.hex(), header.named(record))
+                self._require(record.hex(), described)
         elif not is_about_copies(observation):
             return
         elif observation.body.claim in NEED_VERSION:
             # An honest node has no row for these if it has pruned their version.
             self.without_version += not self._is_shown(record.hex())
         else:
-            self._require(record.hex(), header.named(record))
+            self._require(record.hex(), described)

@@ -1,6 +1,6 @@
 """Writes `report.html` with its totals, chart and tables: one file without scripts, to read and to print.
 
-`comity verify` writes it again, and compares the bytes. So its wording is frozen (`statement.FORM`).
+`comity verify` writes it again, and compares the bytes. So its markup is frozen, and all text comes from `wording`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from comity.node.audit.csv_escaping import cell_of
 from comity.node.audit.headline import (
     Headline,
     attributed,
+    describe_filters,
     headline_of,
     not_covered,
     notes_on_witnesses,
@@ -27,7 +28,7 @@ from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.statement import Audit
 from comity.node.audit.templates import Demand
 from comity.node.audit.unicode_escapes import visible_on_page
-from comity.node.messages.version_states import NOT_REACHED
+from comity.node.audit.wording import Wording
 from comity.protocol.writing.toml_values import date_of
 
 GROUPS_MAX: Final = 50
@@ -67,6 +68,10 @@ def _list(texts: Iterable[str]) -> str:
     return f"<ul>{items}</ul>" if items else ""
 
 
+def _render_section(heading: str, introduction: str) -> str:
+    return f"<h2>{heading}</h2><p>{introduction}</p>"
+
+
 def _outcome(outcome: str) -> str:
     return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
 
@@ -74,7 +79,7 @@ def _outcome(outcome: str) -> str:
 def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
     """The page. The verdict knows only the witnesses that are members."""
     style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
-    title = _escape(tally.template.title if tally.template is not None else "Decisions about data")
+    title = _escape(tally.template.title if tally.template is not None else audit.words("page.title"))
     headline = headline_of(audit, verdict, tally.unproved)
     parts = [
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
@@ -96,87 +101,87 @@ def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
 
 
 def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
-    question = audit.question
-    begin = f"from {_time(date_of(question.since))}" if question.since else "from the beginning"
-    yield f'<p class="by">The operator, {_escape(audit.member)}, signed this report at {_time(date_of(audit.made))}, in'
-    yield f"the coalition <i>{_escape(audit.coalition)}</i>. All times are UTC.</p>"
-    yield f"<p>The period: requests to make or copy data {begin} to {_time(date_of(question.before - 1))}.</p>"
-    yield _list(
-        f"The operator's filter: only with the {name}: {values}" for name, values in question.conditions()
-    )
+    question, words = audit.question, audit.words
+    member, coalition = _escape(audit.member), _escape(audit.coalition)
+    signed = words("page.signed", member=member, at=_time(date_of(audit.made)), coalition=coalition)
+    yield f'<p class="by">{signed}</p>'
+    since, until = _time(date_of(question.since)), _time(date_of(question.before - 1))
+    yield f"<p>{words('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
+    yield _list(describe_filters(audit))
     yield f'<p class="{_TONES[headline.tone]}">'
     for answer in headline.answers:
         first, *others = answer.reasons
-        more = " More reasons follow below." if others else ""
+        more = f" {words('page.more_reasons_follow')}" if others else ""
         yield f'<span class="answer"><b>{_escape(answer.in_words())}</b> {_escape(first)}{more}</span>'
-    yield "</p><p>Rely on this page only after <code>comity verify FOLDER --fingerprint FINGERPRINT</code> has checked"
-    source = "a member other than the operator" if verdict.confirmation.members else "the operator beforehand"
-    yield f"its folder, and printed the same answers. Get the coalition's fingerprint from {source}.</p>"
-    yield f"<h2>Not covered</h2>{_list(not_covered(audit, verdict))}"
+    source = words("page.from_member" if verdict.confirmation.members else "page.from_operator")
+    yield f"</p><p>{words('page.verify', source=source)}</p>"
+    yield f"<h2>{words('page.not_covered')}</h2>{_list(not_covered(audit, verdict))}"
 
 
 def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+    coverage, words = verdict.coverage, audit.words
     if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
-        yield f"<h2>More reasons for a no</h2>{_list(more)}"
-    coverage = verdict.coverage
+        yield f"<h2>{words('page.more_reasons')}</h2>{_list(more)}"
     if coverage.missing_count:
-        yield f"<h2>Findings</h2>{_list(attributed(finding, audit) for finding in coverage.missing)}"
+        findings = (attributed(finding, audit) for finding in coverage.missing)
+        yield f"<h2>{words('page.findings')}</h2>{_list(findings)}"
     if unnamed := coverage.missing_count - len(coverage.missing):
-        yield f"<p>{unnamed:,} further findings are not named.</p>"
+        yield f"<p>{words('page.more_findings', count=unnamed)}</p>"
 
 
 def _log_sections(audit: Audit, verdict: Verdict) -> Iterator[str]:
+    words = audit.words
     events = [
         (_time(date_of(event.at)), _escape(event.text), f'<span class="word">{event.record[:16]}</span>')
         for event in verdict.timeline
     ]
-    yield "<h2>Changes of control</h2><p>These are changes of rules, members, keys, enforcement and the log.</p>"
-    yield _table(("time", "change", "record"), events, "wide") if events else f"<p>{verdict.no_events()}</p>"
-    yield "<h2>Log and witnesses</h2><p>The operator's node logs each record that it signs. A witness cosigns that log,"
-    yield "so that nobody can change it later. A witness does not check that the records are true.</p>"
+    yield _render_section(words("page.controls"), words("page.controls_intro"))
+    heads = (words("page.time"), words("page.change"), words("page.record"))
+    yield _table(heads, events, "wide") if events else f"<p>{verdict.no_events()}</p>"
+    yield _render_section(words("page.log"), words("page.log_intro"))
     yield _list(proofs(audit, verdict))
 
 
 def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
-    yield "<h2>Totals</h2>"
+    words = audit.words
+    yield f"<h2>{words('page.totals')}</h2>"
     if not tally.rows:
-        yield "<p>No request and no copy answers this question.</p>"
+        yield f"<p>{words('page.no_rows')}</p>"
         return
-    yield "<p>A row is one decision, answer or copy, so a request can have several rows."
-    yield f"Rows of copies to other organizations: {audit.totals.get('copied', 0):,}.</p>"
-    lines = [(_outcome(name), OUTCOMES[name], f"{count:,}") for name, count in audit.totals.items()]
-    yield _table(("outcome", "meaning", "rows"), [*lines, ("<b>all</b>", "", f"<b>{tally.rows:,}</b>")])
+    yield f"<p>{words('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
+    lines = [(_outcome(name), words(f"outcome.{name}"), f"{count:,}") for name, count in audit.totals.items()]
+    total = (f"<b>{words('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
+    yield _table((words("page.outcome"), words("page.meaning"), words("page.rows")), [*lines, total])
     if tally.unproved:
-        yield f"<p>The tables count {tally.unproved:,} rows that no bundle proves. Those are the operator's word.</p>"
+        yield f"<p>{words('page.unproved', count=tally.unproved)}</p>"
     if tally.outside:
-        yield f"<p>A request has all of its rows here. Rows outside of the period or the filter: {tally.outside:,}.</p>"
+        yield f"<p>{words('page.outside', count=tally.outside)}</p>"
     if tally.with_findings:
         yield '<p class="verdict open">'
-        yield f"Rows whose request, key, approval or data was later withdrawn or found wrong: {tally.with_findings:,}."
-        yield "Their text says “Found since”, and the field <code>found_since</code> has the records.</p>"
+        yield f"{words('page.with_findings', count=tally.with_findings)}</p>"
     if old := tally.old.lines():
-        heads = ("asset", "versions", "who had them", "copies deleted", "own files deleted")
-        yield "<h2>Out of date</h2><p>A change of a list has put these versions in the report's rows out of date."
-        yield f"A deletion is the word of the version's writer, who alone knows all copies. {NOT_REACHED}</p>"
+        heads = [words(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")]
+        yield _render_section(words("page.out_of_date"), words("page.out_of_date_intro"))
         yield _table(heads, ([_escape(cell) for cell in line] for line in old))
-    yield "<h2>Outcomes over time</h2>"
+    yield f"<h2>{words('page.chart')}</h2>"
     yield from _chart(tally)
-    yield "<h2>Purposes and requesters</h2>"
+    yield f"<h2>{words('page.requesters')}</h2>"
     yield from (_counts(tally, total) for total in TOTALS)
 
 
 def _counts(tally: Tally, demand: Demand) -> str:
-    counts = tally.groups[demand.by, demand.outcomes]
+    counts, words = tally.groups[demand.by, demand.outcomes], tally.words
     if not counts:
-        return "<p>The report has no such rows.</p>"
+        return f"<p>{words('page.no_such_rows')}</p>"
     most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
     lines = [
-        (*(_escape(value or "none") for value in values), f"{count:,}") for values, count in sorted(most)
+        (*(_escape(value or words("page.none")) for value in values), f"{count:,}")
+        for values, count in sorted(most)
     ]
     left_out = len(counts) - len(most)
-    more = f"<small>decisions.csv has {left_out:,} more.</small>" if left_out else ""
-    counted = f"rows: {', '.join(demand.outcomes)}" if demand.outcomes else "rows"
-    return _table((*(name.replace("_", " ") for name in demand.by), counted), lines) + more
+    more = f"<small>{words('page.more_groups', count=left_out)}</small>" if left_out else ""
+    counted = words("page.rows_with" if demand.outcomes else "page.rows", outcomes=", ".join(demand.outcomes))
+    return _table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
 
 
 def _chart(tally: Tally) -> Iterator[str]:
@@ -191,7 +196,7 @@ def _chart(tally: Tally) -> Iterator[str]:
     for (day, outcome), count in tally.days.items():
         bars.setdefault(day[:length], Counter())[outcome] += count
     most, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
-    yield '<svg viewBox="0 0 900 190" role="img" aria-label="Rows by time and outcome">'
+    yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.words("page.chart_label")}">'
     yield f'<text x="46" y="18" text-anchor="end">{most:,}</text><text x="46" y="170" text-anchor="end">0</text>'
     for number, (name, bar) in enumerate(bars.items()):
         x, y = 54 + number * width, 170.0
@@ -209,70 +214,68 @@ def _chart(tally: Tally) -> Iterator[str]:
 
 
 def _demands(tally: Tally) -> Iterator[str]:
-    if tally.template is None:
+    template, words = tally.template, tally.words
+    if template is None:
         return
-    yield f"<h2>Demands and answers</h2><p>Source: {_escape(tally.template.source)}. The demands are in our own words."
-    yield "This page is no legal advice, and does not show that the law applies or is met.</p>"
-    yield f"<p>{_escape(tally.template.applies)} The table leaves out: {_escape(tally.template.leaves_out)}</p>"
+    yield _render_section(words("page.demands"), words("page.demands_intro", source=_escape(template.source)))
+    applies, omitted = _escape(template.applies), _escape(template.leaves_out)
+    yield f"<p>{words('page.leaves_out', applies=applies, omitted=omitted)}</p>"
     lines = (
         (
             f"<b>{_escape(entry.at)}</b><br>{_escape(entry.demand)}",
-            f"<p>{_escape(entry.answer or 'No record answers this.')}</p>{_counts(tally, entry) if entry.by else ''}",
+            f"<p>{_escape(entry.answer or words('page.no_answer'))}</p>{_counts(tally, entry) if entry.by else ''}",
             _escape(entry.cannot),
         )
-        for entry in tally.template.demands
+        for entry in template.demands
     )
-    yield _table(("demand", "the records show", "the records cannot show"), lines, "wide")
+    yield _table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
 
 
 def _policies(audit: Audit, tally: Tally) -> Iterator[str]:
-    yield "<h2>Policies that applied</h2>"
-    yield _list(f"Epoch {number}: {', '.join(names)}" for number, names in audit.epochs.items())
-    yield "<p>An epoch is a version of the coalition's configuration. The folder <code>policies</code> has these texts,"
-    yield "and those of the owners' policies.</p>"
+    words = audit.words
+    yield f"<h2>{words('page.policies')}</h2>"
+    yield _list(
+        words("page.epoch", epoch=number, files=", ".join(names)) for number, names in audit.epochs.items()
+    )
+    yield f"<p>{words('page.policies_intro')}</p>"
     if tally.unproved:
-        yield "<p>Some rows have no bundle, so these texts are the operator's word.</p>"
+        yield f"<p>{words('page.policies_unproved')}</p>"
 
 
 def _operators_word(audit: Audit, verdict: Verdict) -> Iterator[str]:
-    coverage = audit.coverage
-    yield "<h2>The operator's word</h2><p>No record proves the time of this report, or the text in the box below. The"
-    yield "operator has chosen the period and any filter. People's names are the operator's word, or that of the member"
-    yield "that issued their credential. All else that is not marked follows from signed records.</p>"
+    coverage, words = audit.coverage, audit.words
+    yield _render_section(words("page.claims"), words("page.claims_intro"))
     notes = (
         *coverage.uncovered,
-        *(
-            f"Votes of {member} that the node compared: {count:,}."
-            for member, count in coverage.votes.items()
-        ),
-        *(f"The votes of {member} were not all compared: {why}." for member, why in coverage.unasked.items()),
+        *(words("page.votes_compared", member=name, count=count) for name, count in coverage.votes.items()),
+        *(words("page.votes_not_compared", member=name, why=why) for name, why in coverage.unasked.items()),
         *notes_on_witnesses(verdict),
     )
     yield f'<div class="word-of">{_list(notes)}</div>'
 
 
 def _decisions(tally: Tally) -> Iterator[str]:
-    shown = tally.shown()
-    yield "<h2>Decisions</h2>"
+    shown, words = tally.shown(), tally.words
+    yield f"<h2>{words('page.decisions')}</h2>"
     if len(shown) < tally.rows:
-        yield f"<p>These are {len(shown):,} of {tally.rows:,} rows. Plain permits were left out first, and then the"
-        yield "last rows of decisions.csv, whose order the operator chooses. That file has all rows.</p>"
-    yield _table(("time", "outcome", "decision"), map(_decision, shown), "wide")
+        yield f"<p>{words('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
+    heads = (words("page.time"), words("page.outcome"), words("page.decision"))
+    yield _table(heads, (_decision(row, words) for row in shown), "wide")
 
 
-def _decision(row: Row) -> tuple[str, str, str]:
+def _decision(row: Row, words: Wording) -> tuple[str, str, str]:
     facts = {
-        "Classes": ", ".join(row.classes),
-        "Classes in the export or copy": ", ".join(row.classes_left),
-        "Classes of inputs": ", ".join(row.input_classes),
-        "Votes": ", ".join(row.votes),
-        "Rows withheld, by the operator's word": row.rows_withheld or "",
-        "Epoch": cell_of(row.epoch),
-        "Record": row.record[:16],
+        words("page.classes"): ", ".join(row.classes),
+        words("page.classes_left"): ", ".join(row.classes_left),
+        words("page.input_classes"): ", ".join(row.input_classes),
+        words("page.votes"): ", ".join(row.votes),
+        words("page.rows_withheld"): row.rows_withheld or "",
+        words("page.row_epoch"): cell_of(row.epoch),
+        words("page.row_record"): row.record[:16],
     }
     details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
     own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
-    mark = "" if row.bundle else "<b>The operator's word:</b> "
+    mark = "" if row.bundle else f"<b>{words('page.unproved_row')}</b> "
     return (
         _time(row.at),
         _outcome(row.outcome),

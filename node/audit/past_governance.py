@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from msgspec.structs import replace
+
 from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import compile_rules
-from comity.node.audit.rows import WITH_RETURNED
+from comity.node.audit.term_sentences import describe_term
 from comity.node.audit.unicode_escapes import without_new_characters
+from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.client.export_forms import OUTGOING
-from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
@@ -36,7 +38,7 @@ class PastGovernance:
         governing: the records of taxonomies and policies, by kind and the digest of their body.
     """
 
-    def __init__(self, find: Find, member: str, now: int, *, names: bool, form: int = WITH_RETURNED) -> None:
+    def __init__(self, find: Find, member: str, now: int, *, names: bool, form: int = NEWEST_FORM) -> None:
         self.form = form
         self.find, self.member, self.now, self.names = find, member, now, names
         self.epochs: dict[bytes, Epoch] = {}
@@ -47,6 +49,11 @@ class PastGovernance:
         self._states: tuple[EpochState, ...] = ()
         self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
         self._sentences: dict[tuple[object, ...], str] = {}
+
+    @property
+    def words(self) -> Wording:
+        """The frozen wording of the report's format."""
+        return load_wording(self.form)
 
     def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
         """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
@@ -128,7 +135,7 @@ class PastGovernance:
             links.append(link)
             link = self.find(link.authority) if link.authority is not None else None
         if not links:
-            return f"holder of {credential.hex()[:8]}", "", ()
+            return self.words("name.holder", id=credential.hex()[:8]), "", ()
         return self._name(links[0]), links[0].body.subject_kind, tuple(map(self._name, links[1:]))
 
     def approver(self, word: Stored) -> str:
@@ -161,28 +168,20 @@ class PastGovernance:
     def _name(self, credential: Stored) -> str:
         if self.names or credential.body.subject_kind != "person":
             return str(credential.body.subject).removeprefix(_SPIFFE)
-        return f"person {credential.id.hex()[:8]} of {credential.header.member}"
+        return self.words("name.person", id=credential.id.hex()[:8], member=credential.header.member)
 
     def sentence(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
         """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
         key = (epoch, type(term), term.code, getattr(term, "rule", ""), *term.parameters.items())
         if key not in self._sentences:
+            anonymous = self.words("name.anonymous")
             shown = {
-                name: "somebody" if not self.names and str(value).startswith(_SPIFFE) else value
+                name: anonymous if not self.names and str(value).startswith(_SPIFFE) else value
                 for name, value in term.parameters.items()
             }
-            if isinstance(term, Cause):
-                words = {
-                    rule: text for policy in self._policies(epoch) for rule, text in policy.sentences.items()
-                }
-                message = cause_form(Cause(term.code, term.rule, shown), words).message
-                message = (message or term.code.replace("_", " ")).rstrip(".") + (
-                    f" (rule {term.rule})" if term.rule else ""
-                )
-            elif isinstance(term, Need):
-                message = need_form(Need(term.code, shown)).message
-            else:
-                message = obligation_form(Obligation(term.code, shown)).message
-            label = {Cause: "Cause", Need: "Missing", Obligation: "Obligation"}[type(term)]
-            self._sentences[key] = without_new_characters(f"{label}: {(message or term.code).rstrip('.')}.")
+            by_rule = {
+                rule: text for policy in self._policies(epoch) for rule, text in policy.sentences.items()
+            }
+            sentence = describe_term(self.words, replace(term, parameters=shown), by_rule)
+            self._sentences[key] = without_new_characters(sentence)
         return self._sentences[key]

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.store_gaps import Coverage
 from comity.node.audit.timeline import is_control
+from comity.node.audit.wording import Wording
 from comity.node.store.history import Stored
 from comity.protocol.bodies.control_changes import number_in
 
@@ -24,14 +25,14 @@ class Prunings:
             them could be removed in the place of a pruned record.
     """
 
-    def __init__(self, controls: Sequence[Stored]) -> None:
+    def __init__(self, controls: Sequence[Stored], words: Wording) -> None:
+        self._words = words
         prunings = [control.body.parameters for control in controls if control.body.claim == "pruned"]
         upgrades = (number_in(control.body.parameters, "pruned") for control in controls)
         self.before = max([0, *upgrades, *(number_in(pruning, "before") for pruning in prunings)])
         counts = (number_in(control.body.parameters, "controls") - n for n, control in enumerate(controls))
         gone = max([0, *counts])
-        finding = f"A signed pruning shows that records are missing which may be changes of control: {gone}."
-        self.lacking = finding if gone else ""
+        self.lacking = words("finding.controls_missing", count=gone) if gone else ""
         self._left = sorted([number_in(p, "position"), number_in(p, "records")] for p in prunings)
 
     def miss(self, place: int, record: bytes, coverage: Coverage, *, is_named: bool = True) -> bool:
@@ -44,11 +45,7 @@ class Prunings:
         if covering := next((pruning for pruning in reaching if pruning[1]), None):
             covering[1] -= 1
         elif reaching:
-            coverage.add(
-                f"More records are missing than prunings have removed. One of them is {record.hex()}."
-            )
+            coverage.add(self._words("finding.more_than_pruned", id=record.hex()))
         elif is_named:
-            coverage.add(
-                f"Record {record.hex()}, number {place} of the log, is missing. No signed pruning covers it."
-            )
+            coverage.add(self._words("finding.record_missing", id=record.hex(), place=place))
         return covering is not None

@@ -1,23 +1,40 @@
-"""Derives the columns that were withheld and the classes that left, for the rows of a report from form 6 on."""
+"""Derives the columns that were withheld and the classes that left, and describes how a permit was enforced."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row, shortened
+from comity.node.audit.wording import Wording
 from comity.node.store.history import Stored
-from comity.protocol.bodies.engine_media_types import AS_VIEW, VIEW_SEEN, enforced, withheld_in_words
-from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.engine_media_types import AS_VIEW, enforced, enforcement_of
+from comity.protocol.bodies.execution import Actuation, Content
 from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, ClassedColumns, exempting_key, keys_of
 from comity.protocol.writing.spelling import column_as_written
 
 
+def describe_enforcement(content: Content, words: Wording) -> str:
+    """Return how a permit was enforced on a database table, or an empty string for any other content."""
+    if not (enforcement := enforcement_of(content.media_type)):
+        return ""
+    dialect, contents = re.search(r"dialect=([\w.-]+)", content.media_type), words("engine.columns_and_hash")
+    if content.bound_by == "nothing":
+        contents = words("engine.only_columns" if content.columns else "engine.nothing")
+    return words(
+        "engine.applied" if enforcement == "applied" else "engine.checked",
+        dialect=words("engine.dialect", dialect=dialect[1]) if dialect else "",
+        contents=contents,
+    )
+
+
 def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence[Stored]) -> list[str]:
     """Set `columns_withheld` and `classes_left` of a decision's row by its versions. Returns the sentences."""
-    sentences = list(_set_withheld(row, [version.body for version in versions]))
+    words = past.words
+    sentences = list(_set_withheld(row, [version.body for version in versions], words))
     if any(AS_VIEW in version.body.content.media_type for version in versions):
-        sentences.append(VIEW_SEEN)
+        sentences.append(words("row.view"))
     if not versions or row.realm.startswith("preview/"):
         return sentences
     if not past.is_export(epoch, versions[0].body.asset):
@@ -26,23 +43,26 @@ def add_columns(row: Row, past: PastGovernance, epoch: bytes, versions: Sequence
         sorted({name for version in versions for name in classes_of_table(past, epoch, version)})
     )
     if not all(version.body.content.columns for version in versions):
-        return [*sentences, "It is an export, and Comity did not see which columns it sent."]
-    return [*sentences, "The export has personal data."] if PERSONAL in row.classes_left else sentences
+        return [*sentences, words("row.export_unseen")]
+    return [*sentences, words("row.export_personal")] if PERSONAL in row.classes_left else sentences
 
 
-def _set_withheld(row: Row, versions: Sequence[Actuation]) -> Iterator[str]:
+def _set_withheld(row: Row, versions: Sequence[Actuation], words: Wording) -> Iterator[str]:
     """A row has the columns of its permit, unless the record of each version says which ones its table had."""
     by_permit = row.columns_withheld
     counts = [enforced(version, [])[1].get("columns_unnamed") for version in versions]
     names = {column_as_written(name) for version in versions for name in version.withheld}
     had = [name for name in dict.fromkeys((*by_permit, *sorted(names))) if name in names]
     unnamed = max(filter(None, counts), default=0)
-    if withheld := withheld_in_words([shortened(tuple(had))] if had else [], unnamed):
-        yield f"Withheld columns: {withheld}. This concerns the table that the step returned."
+    withheld = shortened(tuple(had), words)
+    if unnamed:
+        withheld = words("row.more_columns" if had else "row.unnamed_columns", names=withheld, count=unnamed)
+    if withheld:
+        yield words("row.returned_columns", columns=withheld)
     if counts and None not in counts:
         row.columns_withheld = tuple(had)
     elif by_permit:
-        yield f"The permit withholds columns: {shortened(by_permit)}."
+        yield words("row.permit_columns", columns=shortened(by_permit, words))
 
 
 def classes_of_table(past: PastGovernance, epoch: bytes, version: Stored) -> set[str]:

@@ -10,6 +10,7 @@ from comity.node.audit.out_of_date_versions import OldVersions
 from comity.node.audit.row_filter import Question
 from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, Row
 from comity.node.audit.templates import Demand, templates
+from comity.node.audit.wording import load_wording
 from comity.protocol.writing.toml_values import date_of
 
 SHOWN_MAX: Final = 1_000
@@ -21,7 +22,7 @@ class Tally:
     """Counts rows, and keeps those that the page shows."""
 
     def __init__(self, question: Question, form: int) -> None:
-        self._is_by_table = form >= WITH_RETURNED
+        self._is_by_table, self.words = form >= WITH_RETURNED, load_wording(form)
         self.template = templates(form).get(question.template)
         demands = (*TOTALS, *(self.template.demands if self.template is not None else ()))
         self.groups = {
@@ -31,7 +32,7 @@ class Tally:
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = self.outside = 0
         self._question, self._period = question, (date_of(question.since), date_of(question.before))
-        self.old = OldVersions()
+        self.old = OldVersions(self.words)
         self._kept: dict[bool, list[Row]] = {True: [], False: []}
 
     def add(self, row: Row) -> None:
@@ -57,10 +58,10 @@ class Tally:
 
     def _value(self, row: Row, name: str) -> str:
         if name == "recipient" and row.classes_left:
-            return row.recipient or "not recorded"
+            return row.recipient or self.words("page.not_recorded")
         if name == "columns_withheld" and self._is_by_table:
             # A record may only count a withheld column.
-            return cell_of(row.columns_withheld) or "none by name"
+            return cell_of(row.columns_withheld) or self.words("page.none_by_name")
         return (
             row.at[: 10 if name == "day" else 7] if name in ("day", "month") else cell_of(getattr(row, name))
         )

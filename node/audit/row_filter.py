@@ -65,7 +65,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return not {row.member, row.recipient, *row.owners}.isdisjoint((*self.partners, EVERYBODY))
 
     def conditions(self) -> list[tuple[str, str]]:
-        """The conditions in words, each with its values."""
+        """Return the conditions and their values. The names are keys of `filter` in `--json`, so they are fixed."""
         filters = {
             "class of the data, of an input or of a column": self.classes,
             "asset, made or read": self.assets,

@@ -6,230 +6,236 @@ from typing import Final
 
 import msgspec
 
+from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.writing.identifiers import PRODUCTION
 
-OUTCOMES: Final = {
-    "execute": "permitted",
-    "restrict": "permitted in part",
-    "defer": "deferred",
-    "approved": "approved by a person",
-    "declined": "declined by a person",
-    "expired": "expired without a decision",
-    "withdrawn": "withdrawn",
-    "refuse": "refused",
-    "voted": "voted on, and the decision is not held here",
-    "copy_approved": "copies approved",
-    "copied": "copied for a partner",
-    "may_fetch": "result that a partner may fetch",
-    "result_waits": "result kept until it is approved",
-    "looked": "rows of a result shown to a person",
-    "result_approved": "result approved by a person",
-    "result_declined": "result declined by a person",
-    "deleted": "no file of a version that is out of date is left in a place",
-}
-"""The outcomes of rows, each in plain words."""
-UNSEEN: Final = "A version names no columns, so no record shows that its step kept to the permit."
-OFFERED: Final = "The request is for an extract of an offered table, which never becomes a version."
+OUTCOMES: Final = load_wording(NEWEST_FORM).sections["outcome"]
+"""The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""
 Texts = tuple[str, ...]
-_OF_RESULTS: Final = {
-    "result_waits": "{who} kept {version} until people approve a copy for {to}.",
-    "may_fetch": "{who} let {to} fetch {version}. Only a row of a copy shows that it was fetched.",
-    "looked": "{who} looked at rows of {version}.",
-    "result_approved": "{who} approved a copy of {version} for {to}.",
-    "result_declined": "{who} declined a copy of {version} for {to}.",
-}
-
 WITH_RETURNED: Final = 6
 """The first form whose rows go by the columns that a table had, and have `classes_left`."""
-FOUND_NO_FILE: Final = "found no file of it left"
-"""In the text of a deletion that does not show that there ever was a file."""
-GAVE_TABLE: Final = "says that its node gave the table."
-"""In `own_word` of a copy that is a partner's first fetch of a version."""
 
 
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
-    """A row is a decision or an answer on one asset of a request, or a copy for a partner.
+    """Each row describes a decision or an approver's response for one asset in a request, or a copy for a partner.
 
-    A result that waits for approval has a row, and so has each look at it and each answer. So has each deletion.
-    A partner's first fetch of a shared version is a copy.
+    A result that is held for approval also has a row, as does each time someone views it and each response to it.
+    Every deletion has a row. The first time a partner fetches a shared version, the fetch is listed as a copy.
 
-    A request has a row for each decision, because the members can be asked again. It has a row for each answer of a
-    person, also if that answer was withdrawn. If no decision followed its newest votes, these have a row, too.
-    A request that was active in the report's period has all of its rows, also earlier and later ones.
+    Members can vote on a request more than once, so a request has one row per decision. It also has one row per
+    approval or decline, even if that response was later withdrawn. If its most recent votes have not led to a
+    decision, those votes have a row of their own. If a request was active at any time during the reporting period, the
+    report includes all of its rows, including those dated before or after the period.
 
-    In the CSV, a bar separates the entries of a list. An apostrophe stands before every `=`, `+`, `-` and `@` that a
-    spreadsheet could run as a formula.
+    In the CSV file, list items are separated by a vertical bar. To prevent formula injection, an apostrophe is inserted
+    before any `=`, `+`, `-`, or `@` that a spreadsheet could interpret as the start of a formula.
     """
 
     at: str
-    """The time of the decision, the answer or the last vote."""
+    """The time of the decision, the approver's response, or the most recent vote."""
     outcome: str
-    """One of the outcomes below."""
+    """One of the outcomes listed below."""
     asset: str
-    """The output."""
+    """The output asset."""
     member: str
-    """The organization that asked."""
+    """The organization that made the request."""
     requester: str = ""
-    """The name in the credential under which it asked."""
+    """The name in the credential that was used for the request."""
     requester_kind: str = ""
-    """`person`, `agent` or `automation`."""
+    """`person`, `agent`, or `automation`."""
     on_behalf_of: Texts = ()
-    """The people and agents who delegated to the requester."""
+    """The people and agents who delegated their authority to the requester."""
     purpose: str = ""
-    """The stated purpose."""
+    """The purpose stated in the request."""
     classes: Texts = ()
-    """The classes of the output and its columns, including dropped columns."""
+    """The data classes of the output and its columns, including dropped columns."""
     inputs: Texts = ()
     """The assets that were read."""
     input_classes: Texts = ()
-    """The classes of the inputs and their columns."""
+    """The data classes of the inputs and their columns."""
     owners: Texts = ()
-    """The owners of the data."""
+    """The members that own the data."""
     approved_by: Texts = ()
-    """The people who approved, with their authority classes. A decision names the approvals that it relied on, unless
-    they were withdrawn or their credential was void by then."""
+    """The people who approved, with their authority classes. A decision row lists the approvals that the decision
+    relied on, except those that had been withdrawn, or whose credential had become invalid, by that time."""
     declined_by: Texts = ()
-    """The people who declined. A decision names every decline before it."""
+    """The people who declined. A decision row lists everyone who declined before the decision."""
     votes: Texts = ()
-    """The vote of each member."""
+    """Each member's vote."""
     causes: Texts = ()
-    """The codes in the votes."""
+    """The cause codes given in the votes."""
     columns_withheld: Texts = ()
-    """The columns that Comity took out of the tables that the step returned. If no version's record says that, `text`
-    has "The permit withholds", and these are the columns that the permit drops."""
+    """The columns that Comity removed from the tables that the step returned. If the version records do not include
+    this information, the field lists the columns that the permit drops, and `text` says "The permit withholds"."""
     partitions: int = 0
-    """The number of partitions of the output."""
+    """The number of output partitions."""
     partitions_withheld: int = 0
-    """The number of partitions that the permit leaves out."""
+    """The number of partitions that the permit excludes."""
     obligations: Texts = ()
-    """The obligations of the permit, such as masks and row filters."""
+    """The transformations that the permit requires, such as masks and row filters."""
     rows_withheld: int = 0
-    """The number of rows that obligations removed, while the node still has it in `comity withheld`."""
+    """The number of table rows that obligations removed. Available only while the node still has the count that
+    `comity withheld` shows."""
     versions: Texts = ()
-    """The ids of the versions that were written under this row's permit."""
+    """The IDs of the versions that were written under this row's permit."""
     rows_made: int | None = 0
-    """The rows of these versions. Empty or `null` if the node does not hold the result, or if its rows were not
-    counted."""
+    """The number of table rows in those versions. Empty or `null` if the node has no record of the result, or if the
+    rows were not counted."""
     taken_back: Texts = ()
-    """Later rollbacks or revocations of these versions."""
+    """Any later rollbacks or revocations of those versions."""
     recipient: str = ""
-    """The partner that gets a copy; `*` for every member."""
+    """The partner that receives a copy, or `*` for all members."""
     asked_at: str = ""
     """The time of the request."""
     realm: str = ""
     """The environment: production or a preview."""
     run: str = ""
-    """The orchestrator's run."""
+    """The orchestrator's run ID."""
     code: str = ""
-    """The digest of the code."""
+    """The digest of the step's code."""
     epoch: int | None = None
-    """The number of the configuration version whose policies applied."""
+    """The number of the configuration version (epoch) whose policies applied."""
     record: str
-    """The id of the intent, the copy, the look, or the answer about copies."""
+    """The ID of the record that the row describes: an intent, a copy, a view of a result, or an approver's response
+    about copies."""
     decision: str = ""
-    """The id of the permit or refusal."""
+    """The ID of the permit or refusal."""
     bundle: str = ""
-    """The number of the row's bundles. A row has no bundle if its lineage needs more than 24 MiB of records, or records
-    that no reachable member holds. An asset that reads its own past reaches that size after a few thousand versions."""
+    """The number that identifies the bundle files proving this row. A row has no bundle if its lineage requires more
+    than 24 MiB of records, or requires records that no reachable member has. An asset that reads its own earlier
+    versions reaches the size limit after a few thousand versions."""
     own_word: str = ""
-    """The part of the row that only one organization vouches for."""
+    """A note on any part of the row that only one organization vouches for."""
     text: str = ""
-    """The row in plain words. Releases word it differently, so rely on the other columns."""
+    """A human-readable description of the row. The wording differs between releases, so programs should use the other
+    columns."""
     # New fields follow here, so that the columns of the CSV keep their places.
     answer: str = ""
-    """The id of a person's answer."""
+    """The ID of the approval or decline."""
     found_since: Texts = ()
-    """Findings up to the time of the report, also after the period. They do not change the outcome. `revoked` and
-    `suspended` are about keys, credentials, tickets and approvals. `failed`, `disputed` and `withdrawn` are reports
-    that count. `rolled_back` and `quarantined` say what the writer did with a result or an input. `marked` means
-    tainted, and `out_of_date` that a withdrawal has reached it.
-    `contradicted` means that an author signed two contradicting records."""
+    """Problems found up to the time the report was created, even after the reporting period. They do not change the
+    outcome. `revoked` and `suspended` apply to keys, credentials, tickets, and approvals. `failed`, `disputed`, and
+    `withdrawn` are reports from someone authorized to make them. `rolled_back` and `quarantined` describe what the
+    writing organization did with a result or an input. `marked` means that the version is tainted, and `out_of_date`
+    means that it is affected by an opt-out or a withdrawal of consent. `contradicted` means that an author signed two
+    conflicting records."""
     orchestrator: str = ""
-    """The program that asked, such as `dagster` or `comity-exec`. Programs can share a credential, whatever its
-    name."""
+    """The program that made the request, such as `dagster` or `comity-exec`. Several programs can share one
+    credential, so the credential's name does not identify the program."""
     code_digest: str = ""
-    """The code digest of the output, which reviews name."""
+    """The digest of the output's code, which code reviews refer to."""
     authors: Texts = ()
-    """The authors of that code that the votes counted: those who signed so, and those whom a review names."""
+    """The authors of that code, as considered in the votes: people who signed an authorship statement, and people who
+    are listed as authors in a review."""
     reviewers: Texts = ()
-    """The people whose review of that code the votes counted, with their authority classes. `found_since` names a
-    review that was withdrawn later."""
+    """The people whose reviews of that code were accepted in the votes, with their authority classes. If a review was
+    later withdrawn, it is listed in `found_since`."""
     forge_reviews: Texts = ()
-    """Each CI that says that a forge recorded a review of that code. No person has signed such a review."""
+    """The CI systems that reported a review of that code on a code hosting platform. These reviews are not signed by
+    a person."""
     looked_by: Texts = ()
-    """The person to whom the node showed rows of the version."""
+    """The person who viewed rows of the version through the node."""
     vouched_by: Texts = ()
-    """The vouchers that the permit rests on: the recognised coalition with its id, the asset that its data crossed
-    into, and the members that signed."""
+    """The vouchers that the permit relies on. Each entry gives the recognized coalition and its ID, the asset that its
+    data was imported into, and the members that signed the voucher."""
     classes_left: Texts = ()
-    """For a copy, and for the versions of an export: the classes of the asset and of the columns that it has. No
-    record shows that somebody has fetched an export."""
+    """For copies and export versions, the data classes of the asset and of the columns it actually contains. The
+    records do not show whether anyone fetched an export."""
 
 
-def in_words(row: Row, form: int = WITH_RETURNED) -> str:
+def in_words(row: Row, form: int = NEWEST_FORM) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
-    to = "every member" if row.recipient == "*" else row.recipient
+    words = load_wording(form)
+    to = words("name.every_member") if row.recipient == "*" else row.recipient
     if row.outcome == "deleted":
-        sentences = [f"Version {''.join(row.versions)[:16]} of {row.asset} is out of date.", row.text]
-    elif row.outcome in _OF_RESULTS:
-        version = " of ".join((*(f"version {hex_id[:16]}" for hex_id in row.versions), row.asset))
+        sentences = [words("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset), row.text]
+    elif row.outcome in words.sections["result"]:
+        version = row.asset
+        for hex_id in row.versions:
+            version = words("record.version", id=hex_id[:16], asset=version)
         who = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
-        sentences = [_OF_RESULTS[row.outcome].format(who=who, version=version, to=to), row.text]
+        sentences = [words(f"result.{row.outcome}", who=who, version=version, to=to), row.text]
     elif row.recipient:
-        who = ", ".join(row.approved_by)
-        first = f"{row.member} made a copy of" if row.outcome == "copied" else f"{who} approved copies of"
-        approved = f"{who} approved its version." if who and row.outcome == "copied" else ""
-        sentences = [f"{first} {row.asset} for {to}.", approved, row.text]
-        if GAVE_TABLE in row.own_word:
-            sentences[0] = f"The node of {row.member} gave the table {row.asset} to a step of {to}."
-    else:
-        behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
-        wanted = f"make {row.asset}" + (f" from {shortened(row.inputs)}" if row.inputs else "")
-        wanted = f"query {shortened(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
-        if row.text.startswith(OFFERED) and not row.versions:
-            wanted = f"read {source_of(row.asset) or row.asset} for pooled queries"
-        realm = f" in {row.realm}" if row.realm != PRODUCTION else ""
-        declined = "Declined by" if row.outcome == "declined" else "Declined earlier by"
-        # Only the record of a version shows that its step kept to the permit.
-        withheld = "Withheld" if row.versions and UNSEEN not in row.own_word else "The permit withholds"
-        columns = f"{withheld} columns: {shortened(row.columns_withheld)}." if row.columns_withheld else ""
+        who, is_copy = ", ".join(row.approved_by), row.outcome == "copied"
+        event = "row.copied" if is_copy else "row.copies_approved"
+        event = "row.fetched" if is_first_fetch(row, words) else event
         sentences = [
-            f"{_asker(row)}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
-            "" if row.answer else _outcome_sentence(row),
-            f"Approved by {', '.join(row.approved_by)}." if row.approved_by else "",
-            f"Code written by {', '.join(row.authors)}." if row.authors else "",
-            f"Code reviewed by {', '.join(row.reviewers)}." if row.reviewers else "",
-            *(f"The CI {ci} says that a forge recorded a review." for ci in row.forge_reviews),
-            *(f"Vouched for by {voucher}." for voucher in row.vouched_by),
-            f"{declined} {', '.join(row.declined_by)}." if row.declined_by else "",
-            columns if form < WITH_RETURNED else "",
-            f"{withheld} partitions: {row.partitions_withheld}." if row.partitions_withheld else "",
+            words(event, member=row.member, names=who, asset=row.asset, to=to),
+            words("row.version_approved", names=who) if who and is_copy else "",
             row.text,
-            f"Versions made: {len(row.versions)}." if row.versions else "",
         ]
-    return " ".join(
-        filter(None, (*sentences, f"Taken back later: {len(row.taken_back)}." if row.taken_back else ""))
+    else:
+        sentences = _describe_request(row, words, form)
+    sentences.append(words("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
+    return " ".join(filter(None, sentences))
+
+
+def is_first_fetch(row: Row, words: Wording) -> bool:
+    """Return whether a copy is a partner's first fetch. Rows record this only as a frozen phrase in `own_word`."""
+    return words("own.fetched_marker") in row.own_word
+
+
+def _describe_request(row: Row, words: Wording, form: int) -> list[str]:
+    def list_people(key: str, names: Texts) -> str:
+        return words(key, names=", ".join(names)) if names else ""
+
+    request = words(
+        "row.request",
+        requester=_asker(row, words),
+        behalf=list_people("row.behalf", row.on_behalf_of),
+        action=_describe_action(row, words),
+        environment=words("row.environment", realm=row.realm) if row.realm != PRODUCTION else "",
+        purpose=row.purpose,
     )
+    # Only the record of a version shows that its step kept to the permit.
+    is_seen = row.versions and words("own.unseen") not in row.own_word
+    columns = "row.withheld_columns" if is_seen else "row.permit_columns"
+    partitions = "row.withheld_partitions" if is_seen else "row.permit_partitions"
+    declined = "row.declined_by" if row.outcome == "declined" else "row.declined_earlier_by"
+    has_columns = row.columns_withheld and form < WITH_RETURNED
+    return [
+        request,
+        "" if row.answer else _outcome_sentence(row, words),
+        list_people("row.approved_by", row.approved_by),
+        list_people("row.authors", row.authors),
+        list_people("row.reviewers", row.reviewers),
+        *(words("row.forge_review", name=name) for name in row.forge_reviews),
+        *(words("row.vouched_by", voucher=voucher) for voucher in row.vouched_by),
+        list_people(declined, row.declined_by),
+        words(columns, columns=shortened(row.columns_withheld, words)) if has_columns else "",
+        words(partitions, count=row.partitions_withheld) if row.partitions_withheld else "",
+        row.text,
+        words("row.versions", count=len(row.versions)) if row.versions else "",
+    ]
 
 
-def _outcome_sentence(row: Row) -> str:
+def _describe_action(row: Row, words: Wording) -> str:
+    if row.text.startswith(words("row.offered")) and not row.versions:
+        return words("row.read_offered", asset=source_of(row.asset) or row.asset)
+    if not row.inputs:
+        return words("row.make", asset=row.asset)
+    inputs = shortened(row.inputs, words)
+    return words("row.query" if source_of(row.asset) else "row.make_from", asset=row.asset, inputs=inputs)
+
+
+def _outcome_sentence(row: Row, words: Wording) -> str:
     """Without a vote, the node cannot tell what became of a request: a restore may have lost its decision."""
     if row.outcome == "defer" and not row.votes:
-        return "This node holds no vote on the request."
-    return f"The request was {OUTCOMES[row.outcome]}."
+        return words("row.no_votes")
+    return words("row.outcome", outcome=words(f"outcome.{row.outcome}"))
 
 
-def _asker(row: Row) -> str:
+def _asker(row: Row, words: Wording) -> str:
     """The requester, for people. All programs of a node share one credential, whatever its name says."""
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
-    program = {"comity-exec": "comity exec", "comity-step": "comity.step"}.get(
-        row.orchestrator, row.orchestrator
-    )
-    is_shared = row.requester.endswith("/automation/dagster")
-    return f"A step of {program} at {row.member}" if is_shared else f"{row.requester}, with {program},"
+    program = words.sections["program"].get(row.orchestrator, row.orchestrator)
+    if row.requester.endswith("/automation/dagster"):
+        return words("row.shared_requester", program=program, member=row.member)
+    return words("row.program_requester", requester=row.requester, program=program)
 
 
-def shortened(names: Texts, most: int = 12) -> str:
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+def shortened(names: Texts, words: Wording, most: int = 12) -> str:
+    shown = ", ".join(names[:most])
+    return words("name.shortened", names=shown, count=len(names) - most) if len(names) > most else shown

@@ -29,13 +29,13 @@ from comity.attestation.machines.releasing import (
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.row_columns import add_columns, classes_of_table
-from comity.node.audit.rows import FOUND_NO_FILE, GAVE_TABLE, OFFERED, UNSEEN, WITH_RETURNED, Row, Texts
+from comity.node.audit.row_columns import add_columns, classes_of_table, describe_enforcement
+from comity.node.audit.rows import WITH_RETURNED, Row, Texts
 from comity.node.client.look_forms import LOOKED
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import Stored
-from comity.protocol.bodies.engine_media_types import enforced_on, not_allowed
-from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
+from comity.protocol.bodies.engine_media_types import is_only_checked
+from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, Content, ItemClass, Vote
 from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
 from comity.protocol.deciding.code_reviews import OUTCOMES
 from comity.protocol.deciding.governance_state import GovernanceState
@@ -91,9 +91,10 @@ class Matter:
         """Add what has been found about the records that a row rests on."""
         if adverse := findings.behind(records, at):
             row.found_since = tuple(dict.fromkeys(finding.entry() for finding in adverse))
-            texts = [finding.sentence(past) for finding in adverse[:FINDINGS_SAID_MAX]]
-            more = [f"Further findings: {len(adverse) - len(texts)}."] if len(adverse) > len(texts) else []
-            _add_text(row, *texts, *more)
+            words, shown = past.words, adverse[:FINDINGS_SAID_MAX]
+            texts = [words("adverse.in_row", finding=finding.sentence(past)) for finding in shown]
+            omitted = len(adverse) - len(shown)
+            _add_text(row, *texts, words("row.more_findings", count=omitted) if omitted else "")
             self.proofs.setdefault(row.asset, set()).update(i for finding in adverse for i in finding.proof)
 
 
@@ -128,7 +129,9 @@ def _is_approval(word: Stored) -> bool:
 def _reason(decline: Stored, past: PastGovernance) -> str:
     # People write anything as a reason, names too.
     why = decline.body.parameters.get("reason", "") if past.names else ""
-    return f'Reason of {past.approver(decline)} at {date_of(decline.header.at)}: "{why}".' if why else ""
+    if not why:
+        return ""
+    return past.words("row.reason", name=past.approver(decline), at=date_of(decline.header.at), reason=why)
 
 
 def _classes(
@@ -209,9 +212,9 @@ class Request:
             orchestrator=intent.run.orchestrator,
         )
         if group.media_type == EXTRACT_TYPE:
-            row.text = OFFERED
+            row.text = self.past.words("row.offered")
         elif group.media_type in PADDED:
-            row.text = f"It names the question {row.code[:16]}. Records of figures state no rows and no size."
+            row.text = self.past.words("row.pooled", query=row.code[:16])
         self._add_votes(row, index, group, decision)
         return row
 
@@ -232,18 +235,25 @@ class Request:
         is_uncounted |= any(content.media_type in PADDED for content in contents)
         row.rows_made = None if is_elsewhere or is_uncounted else sum(c.rows for c in contents)
         if row.outcome == "restrict" and any(not content.columns for content in contents):
-            row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
-        beyond = list(row.columns_withheld)
-        for withheld, how in (enforced_on(content, beyond) for content in contents):
-            row.columns_withheld = tuple(withheld) if how else row.columns_withheld
-            if (seen := how.get("seen", "")) not in row.text:
-                _add_text(row, seen, not_allowed(how))
+            row.own_word = f"{row.own_word} {self.past.words('own.unseen')}".lstrip()
+        self._add_enforcement(row, contents)
         if self.past.form >= WITH_RETURNED:
             _add_text(row, *add_columns(row, self.past, decision.body.epoch, versions))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
         rests_on = (decision, *self._votes_of(decision), *named, *versions)
         self._add_findings(row, group, rests_on, decision.body.t)
         return row
+
+    def _add_enforcement(self, row: Row, contents: list[Content]) -> None:
+        """Add how the permit was enforced on database tables. Nothing is withheld from a table that is only checked."""
+        words, forbidden = self.past.words, row.columns_withheld
+        absent = words("engine.absent_columns", columns=", ".join(forbidden)) if forbidden else ""
+        for content in contents:
+            if enforcement := describe_enforcement(content, words):
+                is_checked = is_only_checked(content.media_type)
+                row.columns_withheld = () if is_checked else forbidden
+                if enforcement not in row.text:
+                    _add_text(row, enforcement, absent if is_checked else "")
 
     def _add_code(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
         """Add the authors and reviewers that the votes have counted."""
@@ -257,11 +267,12 @@ class Request:
             signed = {a.chain.subject: past.holder(a.chain.links[0].id)[0] for a in code.authorships}
             # A review may name any person.
             unsigned = (
-                name.removeprefix("spiffe://") if past.names else "somebody"
+                name.removeprefix("spiffe://") if past.names else past.words("name.anonymous")
                 for name in code.facts().authors
                 if name not in signed
             )
-            row.authors = in_order((*signed.values(), *(f"{name} (named by a review)" for name in unsigned)))
+            listed = (past.words("name.unsigned_author", name=name) for name in unsigned)
+            row.authors = in_order((*signed.values(), *listed))
             reviews = [
                 (review.by_person, past.approver(stored))
                 for review in code.reviews
@@ -286,8 +297,8 @@ class Request:
         row.rows_made = None if row.outcome == "voted" else 0
         self._add_code(row, index, group, None)
         if self.decisions:
-            row.own_word = "Only this node says that it holds no later decision."
-            _add_text(row, "The members were asked again after the last decision.")
+            row.own_word = self.past.words("own.no_later_decision")
+            _add_text(row, self.past.words("row.asked_again"))
         votes = self._votes_of(None)
         at = max((vote.body.t for vote in votes), default=self.intent.header.at)
         self._add_findings(row, group, (*votes, *filter(_is_approval, self.words)), at)
@@ -323,8 +334,7 @@ class Request:
             row.decision = row.own_word = row.text = ""
             _add_text(row, "" if is_approval else self.reason(word))
         if (void := self.past.void_from(word)) is not None:
-            _add_text(row, f"This answer counts for nothing from configuration version {void} on.")
-            _add_text(row, "That version lacks the key that issued the person's credential.")
+            _add_text(row, self.past.words("row.void_answer", epoch=void))
         waited, row.found_since = row.found_since, ()
         self.matter.add_findings(row, [word], word.header.at, self.past, self.findings)
         row.found_since = in_order((*waited, *row.found_since))
@@ -398,9 +408,9 @@ class Request:
         self._add_inputs(row, group, epoch)
         sentences = [self.past.sentence(epoch, term) for term in causes]
         if decision is None:
-            row.own_word = "Only this node says that it holds no decision."
+            row.own_word = self.past.words("own.no_decision")
         else:
-            row.own_word = "One organization decided alone." if len(votes) == 1 else ""
+            row.own_word = self.past.words("own.alone") if len(votes) == 1 else ""
             # A permit may leave out some assets of its intent.
             left_out = mode_without_claim(judgement.outcome for judgement in judged)
             is_refusal = decision.header.kind == "refusal"
@@ -412,8 +422,9 @@ class Request:
         if claim is not None and claim.mode is Mode.RESTRICT:
             sentences += self._add_restrictions(row, PermittedClass(group, claim))
         sentences += (
-            f"The step has reported {column_as_written(note.name)} as a copy of {column_as_written(source)},"
-            " and asked again."
+            self.past.words(
+                "row.column_copy", column=column_as_written(note.name), source=column_as_written(source)
+            )
             for note in group.column_notes
             for source in note.copy_of
         )
@@ -424,7 +435,7 @@ class Request:
         for version in group.all_inputs():
             record = self.past.find(version)
             if record is None or not isinstance(record.body, Actuation):
-                names.add("a version that is not held")
+                names.add(self.past.words("name.missing_version"))
                 continue
             names.add(record.body.asset)
             columns = record.body.content.columns
@@ -434,7 +445,7 @@ class Request:
             names.add(parent.asset)
             classes |= self.past.classes(epoch, parent.asset, parent.columns)
         for crossing in group.crossings:
-            names.add(crossing.asset or "data from outside of this coalition")
+            names.add(crossing.asset or self.past.words("name.outside_data"))
             classes |= _classes(self.past, b"", "", crossing.state, ())
         row.inputs, row.input_classes = in_order(map(assets_as_written, names)), in_order(classes)
 
@@ -477,7 +488,7 @@ def _copy_outcome(root: Stored, past: PastGovernance) -> str:
 
 def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]) -> Row:
     """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
-    root, header = matter.root, matter.root.header
+    root, header, words = matter.root, matter.root.header, past.words
     event = _copy_outcome(root, past)
     outcome = "copied" if event == "fetched" else event
     who = past.approver(root) or past.signer(root)
@@ -485,7 +496,7 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
     row = Row(
         at=date_of(header.at),
         outcome="result_approved" if outcome == "copy_approved" and root.body.shown else outcome,
-        asset="an asset that is not held",
+        asset=words("name.missing_asset"),
         member=header.member,
         recipient=str(root.body.parameters.get(MEMBER, "")),
         realm=header.realm,
@@ -505,15 +516,19 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED else 0
     if outcome == "copied":
-        row.own_word = f"Only {header.member} says that the copy was made."
+        row.own_word = words("own.copied", member=header.member)
         if event == "fetched":
-            row.own_word = f"Only {header.member} {GAVE_TABLE}"
+            row.own_word = words("own.fetched", member=header.member, marker=words("own.fetched_marker"))
         row.approved_by = in_order(map(past.approver, matter.approvals()))
     elif outcome == "deleted":
         is_own, files = root.body.parameters.get("place") == STORE, root.body.parameters.get("files")
-        did = f"deleted its files ({files})" if files else FOUND_NO_FILE
-        row.recipient, row.own_word = "" if is_own else EVERYBODY, f"Only {header.member} says so."
-        row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
+        action = words("row.deleted_files", count=files) if files else words("row.found_no_file")
+        row.recipient, row.own_word = "" if is_own else EVERYBODY, words("own.deleted", member=header.member)
+        row.text = words(
+            "row.deletion_in_store" if is_own else "row.deletion_in_exchange",
+            member=header.member,
+            action=action,
+        )
     elif outcome == "looked":
         row.looked_by = (who,)
     elif outcome not in ("result_waits", "may_fetch"):
@@ -521,12 +536,9 @@ def copy_row(matter: Matter, past: PastGovernance, revocations: Iterable[Stored]
         if outcome == "result_declined":
             row.declined_by, row.text = (who,), _reason(root, past)
         else:
-            row.approved_by, row.text = (who,), f"The approval holds until {date_of(root.body.not_after)}."
+            row.approved_by, row.text = (who,), words("row.approval_expires", at=date_of(root.body.not_after))
     if version is not None and row.outcome in ("result_approved", "result_declined"):
         is_same = root.body.shown in (None, version.body.content.digest)
         if not (is_same and header.member == version.member and past.approver(root)):
-            _add_text(
-                row,
-                "This answer counts for nothing: it is not by an approver of the writer, or names other content.",
-            )
+            _add_text(row, words("row.invalid_answer"))
     return row

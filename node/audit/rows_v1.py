@@ -17,9 +17,9 @@ from comity.node.audit.rows_from_records import Matter, Request, copy_row, in_or
 from comity.node.store.history import Stored
 
 NOTE: Final = (
-    "this report has the form of an earlier version of Comity. It shows only the last permit of a request and no"
-    " decline that was overturned, and it does not say what has since been found about a key. Ask the member"
-    " for a new report"
+    "this report uses the format of an earlier Comity version. It shows only the last permit for each request, omits"
+    " declines that were later overturned, and does not include later findings about keys. Ask the member for a new"
+    " report"
 )
 
 

@@ -15,7 +15,7 @@ from comity.attestation.bundles.offline import OnProgress
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.folder import ROOTS, Statement, sign
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.store_gaps import Coverage, check_votes, uncovered
+from comity.node.audit.store_gaps import Coverage, add_uncovered, check_votes
 from comity.node.client import NodeError
 from comity.node.client.audit_forms import AuditClient, Checkpointed, VotesChecked
 from comity.node.coalition.founding import certificate_for
@@ -51,17 +51,17 @@ class Sources:
         epochs = list(self.past.epochs.values())
         members = [{member.id for member in epoch.members} for epoch in epochs]
         has_others, has_partners = self.hand.home.has_several, any(ids != {own} for ids in members)
-        coverage.uncovered = uncovered(self.store, since, has_others=has_others, has_partners=has_partners)
+        add_uncovered(coverage, self.store, since, has_others=has_others, has_partners=has_partners)
         coverage.uncovered += undone(self.hand.home, since)
         joined = next((number for number, ids in enumerate(members) if own in ids), 0)
         since = max(since, epochs[joined].started if joined else 0, pruned)
         # An epoch holds from its draft at the earliest.
         first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
         for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
-            coverage.unasked[member] = "it has left the coalition"
+            coverage.unasked[member] = "this member has left the coalition"
 
         def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
-            progress(f"asking {member} for its votes", 0, 0)
+            progress(f"requesting votes from {member}", 0, 0)
             try:
                 return self.node.votes_checked(member, since, before, place)
             except NodeError:
@@ -69,7 +69,7 @@ class Sources:
                     "votes": 0,
                     "missing": [],
                     "next": "",
-                    "problem": "this organization's node does not answer",
+                    "problem": "the operator's node is not responding",
                 }
 
         check_votes(coverage, sorted(members[-1] - {own}), ask, since, before)
@@ -86,7 +86,10 @@ class Sources:
         certificates = (record.signed() for record in self.store.governance("node_certificate"))
         certificate = certificate_for(certificates, config.node, signer.public)
         if certificate is None:
-            raise ConfigError(f"the store has no certificate for {home.key(NODE_KEY)}: start the node once")
+            raise ConfigError(
+                f"Cannot sign the report because the store has no certificate for {home.key(NODE_KEY)}."
+                " Start the node once, and then try again."
+            )
         (folder / ROOTS).write_bytes(home.roots.read_bytes())
         author = Author(config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition)
         sign(folder, statement, author, self.store, self.bundler)
@@ -106,8 +109,8 @@ def checkpoint(hand: Hand) -> Checkpointed:
         config = hand.config()
         named = [witness.key.partition("+")[0] for witness in config.witness_outside]
         if config.witness_partners and hand.home.has_several and len(hand.coalition().members) == 1:
-            named.append("The partners")
-        return {"cosigned": [], "problems": dict.fromkeys(named, "the node does not run")}
+            named.append("Partners")
+        return {"cosigned": [], "problems": dict.fromkeys(named, "the operator's node is not running")}
 
 
 def cosigned_until(hand: Hand, before: int) -> Checkpointed:

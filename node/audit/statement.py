@@ -12,9 +12,10 @@ from comity.node.audit.folder import STATEMENT, Statement, decoded, wrong
 from comity.node.audit.log_files import OBSERVATIONS, Stated
 from comity.node.audit.row_filter import Question
 from comity.node.audit.store_gaps import Coverage
+from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.store.history import Heading
 
-FORM: Final = 6
+FORM: Final = NEWEST_FORM
 """The form that this release writes. Its wording is frozen: another sentence needs another form."""
 FIRST_FROZEN: Final = 5
 PAGE: Final = "report.html"
@@ -35,6 +36,11 @@ class Audit(Statement, kw_only=True):
     log: Stated | None = None
     totals: dict[str, int] = {}  # noqa: RUF012  # msgspec copies it
     epochs: dict[str, list[str]] = {}  # noqa: RUF012  # msgspec copies it
+
+    @property
+    def words(self) -> Wording:
+        """The frozen wording of this report's format."""
+        return load_wording(self.v)
 
     @property
     def is_derived(self) -> bool:
@@ -64,7 +70,7 @@ def audit_in(folder: Path) -> Audit:
     """The statement of a report, after `verified_statement`."""
     audit = decoded((folder / STATEMENT).read_bytes(), Audit, STATEMENT)
     if (audit.log is None) != (audit.v in (1, 2)):
-        raise wrong(f"{STATEMENT} has not the fields of its form {audit.v}")
+        raise wrong(f"{STATEMENT} does not have the fields that format {audit.v} requires")
     if unlisted := audit.required_files() - audit.files.keys():
-        raise wrong(f"the statement lists no {min(unlisted)}")
+        raise wrong(f"{STATEMENT} does not list the required file {min(unlisted)}")
     return audit

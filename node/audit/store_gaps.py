@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from comity.node.audit.wording import NEWEST_FORM, load_wording
 from comity.node.client.audit_forms import MissingIntent, VotesChecked
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import ASK_PAST_S
@@ -17,7 +18,8 @@ NAMED_MAX: Final = 1_000
 """Findings that are named. Further ones are counted."""
 PAGES_MAX: Final = 100_000
 """Answers of one member: a hundred million votes."""
-_RESTORED: Final = "The store was restored or copied"
+_LEGACY_RESTORE_PREFIX: Final = "The store was restored or copied"
+"""Formats up to 6 have no `restore_notes`. They mark a restore with an entry of `uncovered` that begins like this."""
 AskVotes = Callable[[str, int, int, str], VotesChecked]
 """Has the node check a page of a member's votes: member, the period, and the place after the page before."""
 
@@ -30,6 +32,7 @@ class Coverage(msgspec.Struct, kw_only=True):
         votes: by member, the number of its votes that were checked.
         unasked: by member, why its votes were not checked, or not all of them.
         uncovered: a sentence for everything that no record of this report tells of.
+        restore_notes: the entries of `uncovered` which say that the store was restored or copied.
     """
 
     missing: list[str] = []
@@ -37,6 +40,7 @@ class Coverage(msgspec.Struct, kw_only=True):
     votes: dict[str, int] = {}
     unasked: dict[str, str] = {}
     uncovered: list[str] = []
+    restore_notes: list[str] = []
 
     @property
     def is_complete(self) -> bool:
@@ -49,16 +53,17 @@ class Coverage(msgspec.Struct, kw_only=True):
 
     def restores(self) -> list[str]:
         """The sentences about a restore. A store cannot see which of its newest records it has lost by one."""
-        return [sentence for sentence in self.uncovered if sentence.startswith(_RESTORED)]
+        legacy = [sentence for sentence in self.uncovered if sentence.startswith(_LEGACY_RESTORE_PREFIX)]
+        return self.restore_notes or legacy
 
     def in_words(self, *, is_short: bool) -> str:
         """The result in one sentence."""
         if self.missing_count:
-            return f"Records are missing in this node's store. Findings: {self.missing_count}."
-        own = f"The node lacks none of its own records{' of the period' if is_short else ''}"
+            return f"Records are missing from this node's store. Number of findings: {self.missing_count}."
+        own = f"The node has all of its own records{' from the reporting period' if is_short else ''}"
         if self.unasked:
-            return f"{own}, and could not ask {', '.join(self.unasked)}."
-        others = " It holds every intent on which another member says that it voted." if self.votes else ""
+            return f"{own}, but it could not check the votes of {', '.join(self.unasked)}."
+        others = " It also has every intent that other members report voting on." if self.votes else ""
         return f"{own}.{others}"
 
 
@@ -69,19 +74,20 @@ def check_own(coverage: Coverage, store: History, since: int, pruned: int, numbe
         # A vote states the time of its ask, so times and numbers are not quite in the same order.
         if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
             coverage.add(
-                f"The store lacks {count} of the records that this node signed"
-                f" after {_described(store, before)} and before {_described(store, after)}."
+                f"The store is missing {count} of the records that this node signed"
+                f" between {_described(store, before)} and {_described(store, after)}."
             )
 
 
 def _described(store: History, record: Stored | None) -> str:
     if record is None:
-        return "its beginning"
+        return "the start of its history"
     intent = store.find(getattr(record.body, "intent", record.id))
     about = ""
     if intent is not None and intent.header.kind == "intent":
         about = f" (intent {intent.id.hex()[:16]}, {assets_as_written(intent.body.classes[0].asset)})"
-    return f"its {record.header.kind.replace('_', ' ')} of {date_of(record.header.at)}{about}"
+    kind = load_wording(NEWEST_FORM).format_name("kind", record.header.kind)
+    return f"the {kind} dated {date_of(record.header.at)}{about}"
 
 
 def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, since: int, before: int) -> None:
@@ -102,43 +108,52 @@ def check_votes(coverage: Coverage, members: Collection[str], ask: AskVotes, sin
             coverage.votes[member] = counted
     for intent, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
         coverage.add(
-            f"The store lacks intent {intent['intent']} of {intent['member']}, from {date_of(intent['at'])}: to make"
-            f" {', '.join(map(assets_as_written, intent['assets']))} for the purpose {intent['purpose']}."
+            f"The store is missing intent {intent['intent']} (dated {date_of(intent['at'])}), in which"
+            f" {intent['member']} requested permission to materialize"
+            f" {', '.join(map(assets_as_written, intent['assets']))} (purpose: {intent['purpose']})."
             f" Voted on by {', '.join(dict.fromkeys(voters))}."
-            + (" This node may have been offline then." if intent["member"] in members else "")
+            + (" This node may have been offline at the time." if intent["member"] in members else "")
         )
 
 
-def uncovered(store: History, since: int, *, has_others: bool, has_partners: bool) -> list[str]:
-    """Sentences about everything that leaves no record in a store, or no longer has one.
+def add_uncovered(
+    coverage: Coverage, store: History, since: int, *, has_others: bool, has_partners: bool
+) -> None:
+    """Add a sentence for each kind of activity that leaves no record in the store, or whose records are gone.
 
     Args:
         has_others, has_partners: whether the home has other coalitions, and whether this one ever had other members.
     """
-    limits = [
-        "Steps that never asked are not covered: work outside of Comity, and assets that are observed or ungoverned."
-    ]
+    limits = coverage.uncovered
+    limits.append(
+        "Steps that never requested a decision are not covered. This includes work done outside Comity, assets in"
+        " audit mode, and ungoverned assets."
+    )
     if has_others:
         limits.append(
-            "This organization has other coalitions. Their decisions are not covered: each has its own report."
+            "This organization also belongs to other coalitions. Their decisions are not covered, because each"
+            " coalition has its own report."
         )
     if has_partners:
         limits.append(
-            "Decisions that partners make under their own rules, or in other coalitions, are not covered."
+            "Decisions that partners make under their own rules or in other coalitions are not covered."
         )
         limits.append(
-            "Partners send all of their refusals, and few of their permits. Their other requests have the outcome"
-            " `voted`."
+            "Partners send this node all of their refusals but only a few of their permits. Their remaining requests"
+            " are listed with the outcome `voted`."
         )
     if (pruned := store.pruned_before()) > since:
         limits.append(
-            f"The time before {date_of(pruned)} is not covered: `comity node prune` removed records of it."
+            f"The time before {date_of(pruned)} is not covered, because `comity node prune` removed records from that"
+            " period."
         )
     if (restored := store.restored_at()) >= max(since, 1):
-        limits.append(
-            f"{_RESTORED} at {date_of(restored)}. Records from after its backup are"
-            + (" covered only if another member holds them." if has_partners else " not covered.")
-            + " So a revocation, a decline or a finding of that time may be missing, and what it stopped may have been"
-            " permitted again."
-        )
-    return limits
+        covered = "covered only if another member has them" if has_partners else "not covered"
+        coverage.restore_notes = [
+            (
+                f"The store was restored or copied at {date_of(restored)}. Records created after the backup was taken"
+                f" are {covered}. A revocation, decline, or finding from that time may therefore be missing, and"
+                " anything that it blocked may have been permitted again."
+            )
+        ]
+        limits += coverage.restore_notes

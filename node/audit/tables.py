@@ -17,8 +17,6 @@ from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 
-UNPROVED: Final = "No bundle proves this row."
-COUNTED: Final = "Only this node counted the rows that were withheld."
 RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
 
 
@@ -26,8 +24,9 @@ def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
     """Add to a row what does not follow from records."""
     row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row, audit.v)
     if rows_withheld or not bundle:
-        words = (row.own_word, COUNTED if rows_withheld else "", "" if bundle else UNPROVED)
-        row.own_word = " ".join(filter(None, words))
+        counted = audit.words("own.counted") if rows_withheld else ""
+        unproved = "" if bundle else audit.words("own.unproved")
+        row.own_word = " ".join(filter(None, (row.own_word, counted, unproved)))
     return row
 
 
@@ -97,5 +96,5 @@ def rows_in(folder: Path) -> Iterator[Row]:
         for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
             row = decoded(line, Row, f"line {number} of {LINES}")
             if row.outcome not in OUTCOMES:
-                raise wrong(f"line {number} of {LINES} has an outcome that is not known here")
+                raise wrong(f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}")
             yield row

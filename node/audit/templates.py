@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import tomllib
 from functools import cache
-from importlib.resources import files
 
 import msgspec
 
 from comity.node.audit.rows import WITH_RETURNED
+from comity.node.audit.wording import LAST_SHARED_FORM, NEWEST_FORM, read_frozen
 
 
 class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -44,16 +43,14 @@ class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @cache
-def templates(form: int = WITH_RETURNED) -> dict[str, Template]:
+def templates(form: int = NEWEST_FORM) -> dict[str, Template]:
     """The templates in the words of one form of reports."""
-    loaded = msgspec.convert(_file("templates.toml"), dict[str, Template])
+    if form > LAST_SHARED_FORM:
+        return msgspec.convert(read_frozen(f"templates_{form}.toml"), dict[str, Template])
+    loaded = msgspec.convert(read_frozen("templates_5.toml"), dict[str, Template])
     if form < WITH_RETURNED:
         return loaded
-    for name, newer in msgspec.convert(_file("templates_6.toml"), dict[str, list[Demand]]).items():
+    for name, newer in msgspec.convert(read_frozen("templates_6.toml"), dict[str, list[Demand]]).items():
         by_place = {demand.at: demand for demand in (*loaded[name].demands, *newer)}
         loaded[name] = msgspec.structs.replace(loaded[name], demands=tuple(by_place.values()))
     return loaded
-
-
-def _file(name: str) -> dict[str, object]:
-    return tomllib.loads(files("comity.node.audit").joinpath(name).read_text(encoding="utf-8"))

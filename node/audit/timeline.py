@@ -15,14 +15,14 @@ import msgspec
 
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
-from comity.node.client.audit_mode_file import Observed
+from comity.node.audit.wording import Wording
 from comity.node.facts.audit_mode_records import AuditMode, audit_modes
 from comity.node.store.history import Stored
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
-from comity.protocol.bodies.governance import Credential
+from comity.protocol.bodies.governance import Credential, Epoch
 from comity.protocol.deciding.state import TAKING_BACK
 from comity.protocol.writing.kinds import kinds_with
-from comity.protocol.writing.spelling import assets_as_written, with_article
+from comity.protocol.writing.spelling import assets_as_written
 from comity.protocol.writing.toml_values import date_of
 
 Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
@@ -30,12 +30,6 @@ Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
 NAMED_MAX: Final = 20
 """Patterns in one sentence, and spans of audit mode among the exceptions. A reader skips a longer list."""
 _LOGGED: Final = frozenset(kinds_with("logged"))
-_BEGINS: Final = {
-    "start": "The node began its log.",
-    "upgrade": "The node began its log with the records of an earlier release.",
-    "key": "The node continued its log with a new key.",
-    "lost": "The node began a new log, because its store was lost.",
-}
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -90,26 +84,22 @@ def timeline_of(
         past: it also finds the records that these revoke or suspend, and the authority over all of them.
         arrivals: by the id of a record, in hex.
     """
-    controls = [record for record in records if is_control(record, past)]
-    events = [*_log_events(controls), *_revocation_events(records, past, since, before)]
+    controls, words = [record for record in records if is_control(record, past)], past.words
+    events = [*_log_events(controls, words), *_revocation_events(records, past, since, before)]
     changes = list(_audit_modes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditMode()), *changes], changes, strict=False):
-        what = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
-        text = (
-            f"Audit mode ended for {_asset_words(earlier)}."
-            if what == "ends"
-            else f"Audit mode {'began for' if what == 'begins' else 'changed to'} {_asset_words(mode)}."
+        change = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
+        assets = _asset_words(earlier if change == "ends" else mode, words)
+        events.append(
+            _event(record, f"audit_mode_{change}", words(f"timeline.audit_mode_{change}", assets=assets))
         )
-        events.append(_event(record, f"audit_mode_{what}", text))
     places = {record.id.hex(): place for place, record in enumerate(records)}
     observed, lacking = (
         list(dict.fromkeys(doubt for first, last, doubt in spans if first < before and since <= last))
-        for spans in (_audit_mode_spans(controls, changes, before), _lacking_spans(controls))
+        for spans in (_audit_mode_spans(controls, changes, before, words), _lacking_spans(controls, words))
     )
     if (more := len(observed) - NAMED_MAX) > 0:
-        observed[NAMED_MAX:] = [
-            Doubt(f"This list leaves out {more} more of the times in audit mode.", ("enforced",))
-        ]
+        observed[NAMED_MAX:] = [Doubt(words("doubt.audit_mode_more", count=more), ("enforced",))]
     # The first log begins before it takes the epochs that are older than itself.
     begun = min((control.header.at for control in controls), default=0)
     places |= {r.id.hex(): -1 for r in records if r.id in past.epochs and r.header.at < begun}
@@ -119,19 +109,20 @@ def timeline_of(
         # Rules that were drafted before the period may have come into force in it.
         may_arrive = max(event.at, arrival.lacked) < before and since <= (arrival.held or before)
         if may_arrive or since <= event.at < before:
-            shown.append(
-                msgspec.structs.replace(event, text=f"{event.text} {_arrival_sentence(arrival, event.at)}")
-            )
+            text = f"{event.text} {_arrival_sentence(arrival, event.at, words)}"
+            shown.append(msgspec.structs.replace(event, text=text))
     return Timeline(sorted(shown, key=lambda event: places[event.record]), observed + lacking)
 
 
-def _arrival_sentence(arrival: Arrival, signed: int) -> str:
+def _arrival_sentence(arrival: Arrival, signed: int, words: Wording) -> str:
     """Say when rules reached the node. They were not in force there before."""
     lacked, held = date_of(arrival.lacked), date_of(arrival.held)
     if not arrival.held:
-        return "No checkpoint shows when it reached this node."
+        return words("timeline.arrival_unknown")
     is_bounded = signed < arrival.lacked <= arrival.held
-    return f"It reached this node {f'between {lacked} and' if is_bounded else 'by'} {held}."
+    return words(
+        "timeline.arrived_between" if is_bounded else "timeline.arrived_by", lacked=lacked, held=held
+    )
 
 
 def _event(record: Stored, what: str, text: str) -> Event:
@@ -147,33 +138,32 @@ def is_control(record: Stored, past: PastGovernance) -> bool:
     return is_of_node and [CONTROLS.get(digest) for digest in record.header.subject] == [record.body.claim]
 
 
-def _log_events(controls: Sequence[Stored]) -> Iterator[Event]:
+def _log_events(controls: Sequence[Stored], words: Wording) -> Iterator[Event]:
     for control in controls:
         claim, values = control.body.claim, control.body.parameters
         if claim == "log_begins":
-            yield _event(control, claim, _BEGINS.get(values.get("cause"), _BEGINS["start"]))
+            by_cause = words.sections["log_begins"]
+            yield _event(control, claim, by_cause.get(values.get("cause"), by_cause["start"]))
         if number_in(values, "restored"):
-            yield _event(control, "restore", _restore_sentence(control))
+            yield _event(control, "restore", _restore_sentence(control, words))
         if claim == "records_lost":
-            yield _event(control, claim, _loss_sentence(control))
+            yield _event(control, claim, _loss_sentence(control, words))
         if claim == "pruned":
             count, limit = number_in(values, "records"), date_of(number_in(values, "before"))
-            yield _event(
-                control, claim, f"Records from before {limit} were pruned, {count} of them in the log."
-            )
+            yield _event(control, claim, words("timeline.pruned", before=limit, count=count))
 
 
-def _restore_sentence(record: Stored) -> str:
+def _restore_sentence(record: Stored, words: Wording) -> str:
     backup, at = (date_of(number_in(record.body.parameters, name)) for name in ("backup", "restored"))
-    return f"The node was restored at {at} to its state of {backup}. Records in between may be missing."
+    return words("timeline.restore", at=at, backup=backup)
 
 
-def _loss_sentence(record: Stored) -> str:
+def _loss_sentence(record: Stored, words: Wording) -> str:
     signed, held = (number_in(record.body.parameters, name) for name in ("signed", "held"))
-    return f"Records were lost: the store holds {held} of an earlier log, and cannot prove its checkpoint of {signed}."
+    return words("timeline.records_lost", held=held, signed=signed)
 
 
-def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt]]:
+def _lacking_spans(controls: Sequence[Stored], words: Wording) -> Iterator[tuple[int, int, Doubt]]:
     """The times about which the log may not say everything: the first second, the last second, and why."""
     pruned = 0
     # By log: the last time up to which it is known to be whole, and the beginning of the next log.
@@ -183,23 +173,22 @@ def _lacking_spans(controls: Sequence[Stored]) -> Iterator[tuple[int, int, Doubt
         claim, values, at = control.body.claim, control.body.parameters, control.header.at
         pruned = max(pruned, number_in(values, "before" if claim == "pruned" else "pruned"))
         if values.get("earlier"):
-            text = f"Audit mode was set before the node first started at {date_of(at)}. No record has its assets."
-            yield 0, at, Doubt(text, ("enforced",))
+            yield 0, at, Doubt(words("doubt.audit_mode_earlier", at=date_of(at)), ("enforced",))
         if claim == "records_lost":
-            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_loss_sentence(control))
+            yield *ends.get(values.get("log"), (0, max(at, last))), Doubt(_loss_sentence(control, words))
         if claim == "log_begins":
             backup, restored = number_in(values, "backup"), number_in(values, "restored")
             ends[log] = (min(backup or last, at), max(at, last))
             log, when = values.get("log"), date_of(at)
             if restored:
-                yield min(backup, restored, at), max(backup, restored, at), Doubt(_restore_sentence(control))
+                doubt = Doubt(_restore_sentence(control, words))
+                yield min(backup, restored, at), max(backup, restored, at), doubt
             if values.get("cause") == "lost":
-                yield 0, at, Doubt(f"The node's store was lost. Records from before {when} may be missing.")
+                yield 0, at, Doubt(words("doubt.store_lost", at=when))
             if values.get("cause") == "upgrade":
-                text = f"The log began at {when}. The earlier release kept no record of audit mode."
-                yield 0, at, Doubt(text)
+                yield 0, at, Doubt(words("doubt.upgrade", at=when))
         last = max(last, at)
-    yield 0, pruned - 1, Doubt(f"Records from before {date_of(pruned)} were pruned.", ("whole",))
+    yield 0, pruned - 1, Doubt(words("doubt.pruned", before=date_of(pruned)), ("whole",))
 
 
 def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode]]:
@@ -211,7 +200,7 @@ def _audit_modes(controls: Sequence[Stored]) -> Iterator[tuple[Stored, AuditMode
 
 
 def _audit_mode_spans(
-    controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int
+    controls: Sequence[Stored], changes: Sequence[tuple[Stored, AuditMode]], before: int, words: Wording
 ) -> Iterator[tuple[int, int, Doubt]]:
     """The times in audit mode. If the clock went backwards, each takes the earliest beginning and the latest end."""
     times = [max(control.header.at, number_in(control.body.parameters, "latest")) for control in controls]
@@ -220,19 +209,28 @@ def _audit_mode_spans(
     earliest = dict(zip((control.id for control in reversed(controls)), backwards, strict=True))
     for (record, mode), (end, _) in zip(changes, [*changes[1:], (None, None)], strict=False):
         if mode != AuditMode():
-            first = earliest[record.id]
-            until = f"to {date_of(latest[end.id])}" if end is not None else "on, and has not ended"
-            text = f"Audit mode was on from {date_of(first)} {until}. Rules were not enforced for {_asset_words(mode)}."
-            yield first, latest[end.id] if end is not None else before, Doubt(text, ("enforced",))
+            first, last = earliest[record.id], latest[end.id] if end is not None else before
+            text = words(
+                "doubt.audit_mode" if end is not None else "doubt.audit_mode_open",
+                first=date_of(first),
+                last=date_of(last) if end is not None else "",
+                assets=_asset_words(mode, words),
+            )
+            yield first, last, Doubt(text, ("enforced",))
 
 
-def _asset_words(mode: AuditMode) -> str:
-    more = len(mode.patterns) - NAMED_MAX
-    named = Observed(tuple(map(assets_as_written, mode.patterns[:NAMED_MAX]))).words() + (
-        f" (and {more} more patterns)" if more > 0 else ""
-    )
-    others = f"assets outside of these policies, whose steps may read governed data (patterns: {mode.others})"
-    return ", and for ".join(filter(None, (named, others if mode.others else "")))
+def _asset_words(mode: AuditMode, words: Wording) -> str:
+    named, follows_exception = "", False
+    for pattern in map(assets_as_written, mode.patterns[:NAMED_MAX]):
+        is_exception = pattern.startswith("!")
+        if named:
+            named += words("patterns.also") if follows_exception and not is_exception else ", "
+        named += words("patterns.exception", pattern=pattern[1:]) if is_exception else pattern
+        follows_exception = is_exception
+    if (more := len(mode.patterns) - NAMED_MAX) > 0:
+        named += words("patterns.more", count=more)
+    others = words("patterns.others", count=mode.others) if mode.others else ""
+    return words("patterns.both", named=named, others=others) if named and others else named or others
 
 
 def _rule_events(records: Sequence[Stored], past: PastGovernance) -> Iterator[Event]:
@@ -243,20 +241,27 @@ def _rule_events(records: Sequence[Stored], past: PastGovernance) -> Iterator[Ev
             # An organization signs its policy again after a change of its key.
             terms = (body.consents, body.rules)
             if owners.get(record.member) != terms:
-                yield _event(record, "rules", f"{record.member} signed its owner's policy.")
+                yield _event(record, "rules", past.words("timeline.owner_policy", member=record.member))
             owners[record.member] = terms
         elif record.id in past.epochs:
-            previous = past.epochs.get(body.previous)
-            version = f"Configuration version {past.number(record.id)} was drafted. It"
-            now, then = ({str(m.id) for m in (epoch.members if epoch else ())} for epoch in (body, previous))
-            moves = (("adds", now - then), ("removes", then - now))
-            if words := " and ".join(f"{verb} {', '.join(sorted(who))}" for verb, who in moves if who):
-                yield _event(record, "members", f"{version} {words}.")
-            keys = {m.id: m.keys for m in (previous.members if previous else ())}
-            if who := [m.id for m in body.members if keys.get(m.id, m.keys) != m.keys]:
-                yield _event(record, "members", f"{version} changes the keys of {', '.join(who)}.")
-            if previous is not None and previous.governing() != body.governing():
-                yield _event(record, "rules", f"{version} changes the rules.")
+            for what, change in _describe_changes(body, past.epochs.get(body.previous), past.words):
+                text = past.words("timeline.epoch", epoch=past.number(record.id), change=change)
+                yield _event(record, what, text)
+
+
+def _describe_changes(epoch: Epoch, previous: Epoch | None, words: Wording) -> Iterator[tuple[str, str]]:
+    """Yield each change that an epoch makes, as the event's `what` and a phrase."""
+    keys = {member.id: member.keys for member in (previous.members if previous else ())}
+    members = {member.id for member in epoch.members}
+    added, removed = (", ".join(sorted(ids)) for ids in (members - keys.keys(), keys.keys() - members))
+    if added and removed:
+        yield "members", words("timeline.adds_and_removes", added=added, removed=removed)
+    elif added or removed:
+        yield "members", words("timeline.adds" if added else "timeline.removes", members=added or removed)
+    if rekeyed := [member.id for member in epoch.members if keys.get(member.id, member.keys) != member.keys]:
+        yield "members", words("timeline.changes_keys", members=", ".join(rekeyed))
+    if previous is not None and previous.governing() != epoch.governing():
+        yield "rules", words("timeline.changes_rules")
 
 
 def _revocation_events(
@@ -273,10 +278,10 @@ def _revocation_events(
         if target is None:
             # Nobody can tell whether it counts. Without this event, deleting the target would hide the record.
             for record in (record for record in adverse if record.authority is None):
-                kind = with_article(record.header.kind)
-                text = f"{record.member} signed {kind} of {subject.hex()[:16]}, which the node lacks."
-                yield _event(record, record.header.kind, text)
+                kind, short = record.header.kind, subject.hex()[:16]
+                text = past.words("timeline.unknown_target", member=record.member, kind=kind, id=short)
+                yield _event(record, kind, text)
         elif target.header.kind != "intent":
             for finding in (f for f in findings.behind([target], 0) if f.target.id == subject):
-                text = finding.sentence(past).removeprefix("Found since: ")
+                text = finding.sentence(past)
                 yield _event(finding.record, finding.record.header.kind, text[0].upper() + text[1:])

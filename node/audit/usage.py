@@ -104,16 +104,16 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
         DecodeError, VerificationError: the files contradict themselves.
     """
     if not {LINES, CSV} <= statement.files.keys():
-        raise wrong(f"the statement lists no {LINES} or no {CSV}")
+        raise wrong(f"a usage statement must list both {LINES} and {CSV}")
     if others := statement.files.keys() - {LINES, CSV, ROOTS}:
-        raise wrong(f"the statement is about usage, and lists {min(others)}")
+        raise wrong(f"the usage statement lists an unexpected file: {min(others)}")
     with (folder / LINES).open("rb") as file:
         lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
     named = [version for line in lines for version, _ in line.records]
     if len(set(named)) < len(named) or any(line.materializations != len(line.records) for line in lines):
-        raise wrong(f"{LINES} counts other versions than it names, or names one twice")
+        raise wrong(f"{LINES} lists a version twice, or its counts do not match the versions it lists")
     if len({line.key() for line in lines}) < len(lines) or (folder / CSV).read_bytes() != _sheet(lines):
-        raise wrong(f"{CSV} has other lines than {LINES}, or one stands twice")
+        raise wrong(f"{CSV} does not match {LINES}, or a line appears twice")
     return lines
 
 
@@ -131,10 +131,10 @@ def disputes(
         requested += len(named.keys() - held.keys()) - len(reasons)
         if key[0] == usage.member:
             # The signer holds only some versions of other members.
-            reasons |= dict.fromkeys(held.keys() - named.keys(), "the statement leaves it out")
+            reasons |= dict.fromkeys(held.keys() - named.keys(), "the statement omits this version")
         if here and line and held.keys() == named.keys() and (here.rows, here.size) != (line.rows, line.size):
             reasons = dict.fromkeys(
-                named, f"the records of the line have {here.rows} rows and {here.size} bytes"
+                named, f"the records for this line total {here.rows} rows and {here.size} bytes"
             )
         if reasons:
             disputed.append(Dispute(*key, dict(sorted(reasons.items()))))
@@ -153,15 +153,16 @@ def _objections(
         version, asked = store.find(id_of(version_id)), store.find(id_of(intent))
         if version is not None:
             is_version = isinstance(version.body, Actuation) and version.header.outcome == "promoted"
-            yield version_id, "it is of another line or time" if is_version else "it is no version"
+            misplaced = "this version belongs to a different line or period"
+            yield version_id, misplaced if is_version else "this record is not an asset version"
         elif key[0] == payer:
-            yield version_id, "this organization holds no such version of its own"
+            yield version_id, "your organization has no record of writing this version"
         elif asked is None or not isinstance(asked.body, Intent):
-            yield version_id, "this node holds neither the version nor its intent"
+            yield version_id, "this node has neither the version nor its intent"
         elif counted[intent] > _count_requested(asked, key):
-            yield version_id, "its intent does not ask for it"
+            yield version_id, "this version was not requested by its intent"
         elif any(record.header.kind == "refusal" for record in store.about(asked.id)):
-            yield version_id, "its intent was refused"
+            yield version_id, "the intent for this version was refused"
 
 
 def _count_requested(intent: Stored, key: tuple[str, str, str]) -> int:

@@ -23,30 +23,30 @@ from comity.protocol.writing.toml_values import date_of
 def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> None:
     """Add the keys that have cosigned, and a doubt for each witness that should have."""
     stated, before, log = audit.log or Stated(), audit.question.before, verdict.logs[-1]
-    latest, first = audit.made + COSIGNED_AHEAD_S, stated.size - log.size
+    latest, first, words = audit.made + COSIGNED_AHEAD_S, stated.size - log.size, audit.words
     for name in sorted({mark.witness.name for mark in verdict.marks if mark.witness and mark.at > latest}):
-        verdict.doubt(f"A cosignature of {name} is dated after this report, and confirms nothing.")
+        verdict.doubt(words("doubt.cosigned_ahead", name=name))
     verdict.witnesses = _witnesses(mark for mark in verdict.marks if mark.at <= latest)
     if not log.signed:
-        verdict.doubt("The node has signed no checkpoint that its log leads to.", "whole")
+        verdict.doubt(words("doubt.no_checkpoint"), "whole")
     ordered = sorted(verdict.witnesses, key=lambda witness: (witness.records, witness.until))
     newest = {witness.member or witness.name: witness for witness in ordered}
     # A witness that cosigned only logs of earlier keys may have been taken out of the settings.
     outside = (name for name, witness in newest.items() if not witness.member and witness.records > first)
     for name in sorted({*_members(verdict.epochs[-1:]), *outside} - {audit.member}):
         if (witness := newest.get(name)) is None:
-            verdict.doubt(f"{name} has not cosigned the log.")
+            verdict.doubt(words("doubt.not_cosigned", name=name))
             continue
         # A witness that has just cosigned may have a clock that is behind.
         is_fresh = witness.records >= first + log.signed and witness.name in stated.fresh
         if witness.until < before - (LATE_S if is_fresh else 0):
-            advice = "" if stated.fresh else " A running node asks its witnesses for each report."
-            verdict.doubt(f"{name} has cosigned the log only until {date_of(witness.until)}.{advice}")
+            advice = "" if stated.fresh else f" {words('doubt.node_not_running')}"
+            verdict.doubt(words("doubt.cosigned_until", name=name, at=date_of(witness.until)) + advice)
     for name in sorted(keyless):
-        verdict.doubt(f"A checkpoint has a line of {name}, and the report lacks the key of that witness.")
+        verdict.doubt(words("doubt.unknown_witness", name=name))
     if all(witness.until < before + LATE_S for witness in verdict.witnesses):
         for name, why in stated.silent.items():
-            verdict.doubt(f"{name} did not cosign now: {why}.")
+            verdict.doubt(words("doubt.silent", name=name, why=why))
 
 
 def _witnesses(marks: Iterable[Mark]) -> list[Witness]:
@@ -90,7 +90,7 @@ def confirm(verdict: Verdict, folder: Path, audit: Audit, named: Sequence[Verifi
     )
     cosigning = {mark.witness.key for mark in marks if mark.witness}
     for key in (key for key in named if key.key not in cosigning):
-        verdict.coverage.add(f"The report shows no cosignature of the witness {key}.")
+        verdict.coverage.add(f"The report has no cosignature from the witness {key}.")
 
 
 def _counts_as(mark: Mark, verdict: Verdict, audit: Audit, named: Sequence[Verifier]) -> str:

@@ -34,7 +34,8 @@ ANY_RATIO_BYTES_MAX: Final = 256 * 2**20
 OUTSIDE: Final = "outside of the report"
 """The folder for files that lie beside the report's folder. No signed name has a space."""
 
-_UNPACK: Final = "Unpack it with another program, and verify the folder"
+_UNPACK: Final = "Extract it with another program, and then verify the report directory."
+_ASK_FOR_REPORT: Final = "Ask the sender for a zip file that contains only the report."
 _ESCAPING: Final = re.compile(r"^/.|^[A-Za-z]:|(^|/)\.\.[. ]*(/|$)")
 _DEVICE: Final = re.compile(r"(?i)(^|/)(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *([./]|$)")
 _UNPORTABLE: Final = re.compile(r'[\x00-\x1f<>:"|?*]|[. ](/|$)|(^|/)[^/.]{1,6}~\d+(\.[^/.]{1,3})?(/|$)')
@@ -75,7 +76,9 @@ def unpacked(path: Path) -> Generator[Path]:
             except (ConfigError, DecodeError) as exc:
                 raise type(exc)(f"{path}: {exc}") from exc
             except (BadZipFile, EOFError, NotImplementedError, ValueError, struct.error, zlib.error) as exc:
-                raise DecodeError(f"{path}: this zip file is damaged or cut short. Ask for it again") from exc
+                raise DecodeError(
+                    f"{path}: The zip file is corrupt or truncated. Ask the sender for a new copy."
+                ) from exc
         yield Path(folder)
 
 
@@ -84,7 +87,9 @@ class _BoundedFile(io.FileIO):
 
     def read(self, size: int | None = -1, /) -> bytes:
         if (size or 0) > DIRECTORY_BYTES_MAX:
-            raise ConfigError(f"its list of entries is longer than {DIRECTORY_BYTES_MAX:,} bytes. {_UNPACK}")
+            raise ConfigError(
+                f"The zip file's entry list is larger than {DIRECTORY_BYTES_MAX:,} bytes. {_UNPACK}"
+            )
         return super().read(size)
 
 
@@ -108,17 +113,23 @@ def _unpack(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
 def _require_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path) -> None:
     size = sum(entry.file_size for entry in entries)
     if len(entries) > ENTRIES_MAX:
-        raise ConfigError(f"it has more than {ENTRIES_MAX:,} entries. Ask for a zip file of the report alone")
+        raise ConfigError(f"The zip file has more than {ENTRIES_MAX:,} entries. {_ASK_FOR_REPORT}")
     if size > UNPACKED_BYTES_MAX:
-        raise ConfigError(f"it unpacks to more than {UNPACKED_BYTES_MAX:,} bytes. Ask for a shorter period")
+        raise ConfigError(
+            f"The zip file expands to more than {UNPACKED_BYTES_MAX:,} bytes. Ask the sender for a report that covers a"
+            " shorter period."
+        )
     if size > max(ANY_RATIO_BYTES_MAX, RATIO_MAX * zip_bytes):
-        raise ConfigError(f"it unpacks to more than {RATIO_MAX} times its size. Ask for the report alone")
+        raise ConfigError(f"The zip file expands to more than {RATIO_MAX} times its size. {_ASK_FOR_REPORT}")
     if size > shutil.disk_usage(folder).free:
-        raise ConfigError(f"{folder.parent} lacks space for {size:,} bytes. Set TMPDIR to another folder")
+        raise ConfigError(
+            f"There is not enough space in {folder.parent} to extract {size:,} bytes. Set TMPDIR to a directory with"
+            " more free space."
+        )
     if any(entry.flag_bits & _ENCRYPTED for entry in entries):
-        raise ConfigError(f"it is encrypted. {_UNPACK}")
+        raise ConfigError(f"The zip file is encrypted. {_UNPACK}")
     if any(entry.compress_type not in (ZIP_STORED, ZIP_DEFLATED) for entry in entries):
-        raise ConfigError(f"it uses another compression than Deflate. {_UNPACK}")
+        raise ConfigError(f"The zip file uses a compression method other than Deflate. {_UNPACK}")
 
 
 def _require_no_gaps(file: io.FileIO, entries: list[ZipInfo], list_offset: int) -> None:
@@ -133,7 +144,7 @@ def _require_no_gaps(file: io.FileIO, entries: list[ZipInfo], list_offset: int) 
 
 def _require_adjacent(end: int, start: int) -> None:
     if start - end not in range(_DESCRIPTOR_BYTES_MAX + 1):
-        raise BadZipFile("entries overlap, or data lies between them")
+        raise BadZipFile("entries overlap or have unexpected data between them")
 
 
 def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
@@ -156,16 +167,16 @@ def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
 def _checked_name(entry: ZipInfo) -> PurePosixPath:
     name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
     if _ESCAPING.search(name):
-        raise _unsafe(name, "leads out of the folder")
+        raise _unsafe(name, "points outside the extraction directory")
     if name.count("/") > DEPTH_MAX:
-        raise _unsafe(name, f"is more than {DEPTH_MAX} folders deep")
+        raise _unsafe(name, f"is nested more than {DEPTH_MAX} directories deep")
     if stat.S_IFMT(entry.external_attr >> 16) not in (0, stat.S_IFREG, stat.S_IFDIR):
         raise _unsafe(name, "is a link or a special file")
     while extra[3:]:
         kind, size = struct.unpack_from("<HH", extra)
         second = bytes(extra[9 : 4 + size]).decode().replace("\\", "/") if kind == _UNICODE_PATH else name
         if _NOT_ASCII.sub("?", second) != _NOT_ASCII.sub("?", name):
-            raise _unsafe(name, f"has the second name {second!r:.200}")
+            raise _unsafe(name, f"has the conflicting alternate name {second!r:.200}")
         extra = extra[4 + size :]
     # Finder writes UTF-8 without the flag for it.
     with suppress(UnicodeError):
@@ -183,10 +194,13 @@ def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
     folders = sorted(name.parent for name in names if name.name == "statement.json")
     if not folders:
         raise ConfigError(
-            "it has no statement.json. Name a zip file of a folder of `comity audit` or `comity usage`"
+            "The zip file does not contain statement.json. Specify a zip file that contains a directory created by"
+            " `comity audit` or `comity usage`."
         )
     if folders[1:]:
-        raise ConfigError(f"it has several reports, such as {folders[0]}/ and {folders[1]}/. {_UNPACK}")
+        raise ConfigError(
+            f"The zip file contains multiple reports, including {folders[0]}/ and {folders[1]}/. {_UNPACK}"
+        )
     return folders[0]
 
 
@@ -194,13 +208,13 @@ def _checked_target(name: PurePosixPath, root: PurePosixPath) -> str:
     """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
     target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
     if _DEVICE.search(target):
-        raise _unsafe(name, "names a device of Windows")
+        raise _unsafe(name, "uses a reserved Windows device name")
     if _UNPORTABLE.search(target):
-        raise _unsafe(name, "has a name that Windows forbids or changes")
+        raise _unsafe(name, "has a name that Windows would reject or alter")
     if _folded(target).endswith("/report.html"):
-        raise _unsafe(name, "is a page outside of the report's folder")
+        raise _unsafe(name, "is a report page that is not at the top level of the report directory")
     return os.fsdecode(target.encode())
 
 
 def _unsafe(name: object, problem: str) -> DecodeError:
-    return DecodeError(f"the entry {str(name)!r:.200} {problem}. Ask for a zip file of the report alone")
+    return DecodeError(f"The entry {str(name)!r:.200} {problem}. {_ASK_FOR_REPORT}")

@@ -1,4 +1,4 @@
-"""Verify an audit report of form 4 or 5 by docs/spec/report.md, without the product's code."""
+"""Verify an audit report of forms 4 to 7 by docs/spec/report.md, without the product's code."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ class Report:
         self.roots, self.digest = read_roots(files["roots.toml"]), sha(files["statement.json"])
         need(fingerprint(self.roots) == trusted, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
-        need(statement["v"] in {4, 5} and statement["claim"] == "audit", "the form is unknown")
+        need(statement["v"] in {4, 5, 6, 7} and statement["claim"] == "audit", "the form is unknown")
         self.member, self.log, question = statement["member"], statement["log"], statement["question"]
         self.since, self.before = question["since"], question["before"]
         self.complete = self.log["headers"] is not None and not any(question[name] for name in FILTERS)
@@ -332,9 +332,11 @@ class Report:
     def check_rows(self) -> None:
         """Sections 4 and 9."""
         groups: dict[str, list[Map]] = {}
+        warning = "This row is unverified because it has no bundle."
+        warning = warning if self.statement["v"] >= 7 else "No bundle proves this row."
         for row in self.rows:
             groups.setdefault(row["record"], []).append(row)
-            need(row["bundle"] or "No bundle proves this row." in row["own_word"], "a row lacks its warning")
+            need(row["bundle"] or warning in row["own_word"], "a row lacks its warning")
         need([row for rows in groups.values() for row in rows] == self.rows, "a record's rows stand apart")
         bundles = {
             path: self.bundle(data) for path, data in self.files.items() if path.startswith("bundles/")
@@ -376,7 +378,7 @@ class Report:
     def check_missing(self, pruned: int) -> None:
         """Section 5. Form 4 has no bodies of observations."""
         own, bodies = self.own_headers(), dict[int, bytes]()
-        if self.statement["v"] == 5:
+        if self.statement["v"] >= 5:
             places = [place for place, header in own.items() if header["kind"] == "observation"]
             bodies = dict(zip(places, self.lines("log/observations"), strict=True))
         records, decisions, answers = (

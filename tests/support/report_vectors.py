@@ -1,6 +1,5 @@
-"""Writes tests/vectors/reports for a new form of reports. The vectors of a released form are never written again."""
+"""Writes tests/vectors/reports-N for a new form of reports. The vectors of a released form are never written again."""
 
-import ast
 import json
 import shutil
 import sys
@@ -15,8 +14,7 @@ from structlog.testing import capture_logs
 from audited import month, rows_of, sign_again, signed_again
 from comity.attestation.bundles.roots import fingerprint, parse_roots
 from comity.node.audit.statement import FORM
-from comity.node.audit.tables import UNPROVED
-from comity.node.messages.catalogue import pages
+from comity.node.audit.wording import load_wording
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import OUTSIDE, REFUSAL, UNSIGN
@@ -24,57 +22,24 @@ from studies import eventually
 from two_days import two_days
 
 ROOT = Path(__file__).parents[2]
-VECTORS = ROOT / "tests/vectors/reports"
-OF_FORMS = (VECTORS, ROOT / "tests/vectors/reports-6")
-OF_AUDIT = """completeness adverse_records headline missing_rows out_of_date_versions page past_governance row_filter
-prunings row_columns rows_from_records rows tables timeline log_verdict witnesses"""
-WORDED = {
-    **{f"node/audit/{name}.py": None for name in OF_AUDIT.split()},
-    "protocol/bodies/engine_media_types.py": None,
-    "node/messages/version_states.py": None,
-    "node/messages/sentences.py": {
-        "cause_sentence",
-        "_about",
-        "need_sentence",
-        "obligation_sentence",
-        "_REVIEWER",
-    },
-    "node/messages/terms.py": {"cause_form", "_class_origins_phrase"},
-    "protocol/deciding/value_obligations.py": {"in_words"},
-}
-"""The files whose phrases reach a report, each with its definitions if not all of them do."""
+VECTORS = ROOT / "tests/vectors"
+OF_FORMS = {5: VECTORS / "reports", 6: VECTORS / "reports-6", 7: VECTORS / "reports-7"}
 
 
-def wording():
-    """The phrases of the code, the sentences of causes, and the digests of style sheet and templates."""
-    phrases = {
-        f"{page.family} {page.code}: {page.sentence}"
-        for of_code in pages().values()
-        for page in of_code
-        if page.sentence and page.family in ("cause", "node", "need", "obligation")
-    }
-    for name in ("page.css", "templates.toml", "templates_6.toml"):
-        phrases.add(f"{name} {sha256((ROOT / 'node/audit' / name).read_bytes()).hexdigest()}")
-    for path, names in WORDED.items():
-        for definition in ast.parse((ROOT / path).read_text()).body:
-            name = (
-                definition.target.id
-                if isinstance(definition, ast.AnnAssign)
-                else getattr(definition, "name", "")
-            )
-            if names is None or name in names:
-                phrases.update(_phrases(definition))
-    return phrases
+def list_phrases(form: int) -> list[str]:
+    """Return every frozen phrase of a format, each prefixed with its section and name."""
+    sections = load_wording(form).sections
+    return [f"{section} {name}: {text}" for section in sections for name, text in sections[section].items()]
 
 
-def _phrases(node):
-    if isinstance(node, ast.Raise) or (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
-        return
-    text = str(node.value) if isinstance(node, ast.Constant) else ""
-    if " " in text and not text.lstrip().startswith(("CREATE ", "SELECT ", "INSERT ", "DELETE ")):
-        yield text
-    for child in ast.iter_child_nodes(node):
-        yield from _phrases(child)
+def hash_file(name: str) -> str:
+    return sha256((ROOT / "node/audit" / name).read_bytes()).hexdigest()
+
+
+def list_wording(form: int) -> list[str]:
+    """Return the contents of `wording.json` for format 7 or later."""
+    digests = [f"{name} {hash_file(name)}" for name in ("page.css", f"frozen/templates_{form}.toml")]
+    return sorted([*list_phrases(form), *digests])
 
 
 def result_of(folder, vector):
@@ -122,9 +87,10 @@ def _of_two_days(place):
         )
         yield "row", "an outcome in all files", edited("decisions.jsonl", '"refuse"', '"execute"'), {}
         (row,) = (row for row in rows_of(short) if row["outcome"] == "refuse")
+        unproved = load_wording(FORM)("own.unproved")
         line, lie = (
             msgspec.json.encode(row | more).decode() + "\n"
-            for more in ({}, {"outcome": "execute", "bundle": "", "own_word": UNPROVED})
+            for more in ({}, {"outcome": "execute", "bundle": "", "own_word": unproved})
         )
         yield "hidden", "a refusal is left out of all files", edited("decisions.jsonl", line, ""), {}
         yield "unproved", "a false row names no bundle", edited("decisions.jsonl", line, lie), {}
@@ -181,7 +147,7 @@ def write(out):
                 pin = fingerprint(parse_roots((folder / "roots.toml").read_bytes())).hex()
                 vector = {"report": f"{name}.zip", "about": change, "fingerprint": pin, **options}
                 vectors.append(vector | {"result": result_of(out, vector)})
-    for name, value in (("expected", vectors), ("wording", sorted(wording()))):
+    for name, value in (("expected", vectors), ("wording", list_wording(FORM))):
         (out / f"{name}.json").write_text(json.dumps(value, indent=1) + "\n")
 
 

@@ -13,8 +13,12 @@ from manual.markdown import prose, table
 HEAD = """\
 # Audit report tables
 
-This page describes `decisions.csv` and `decisions.jsonl` in the folder that `comity audit` writes, and the templates
-for laws. [Audit](../audit.md) tells how to write and verify a report."""
+This page describes the contents of `decisions.csv` and `decisions.jsonl`, two of the files that `comity audit` writes,
+and lists the available compliance templates. To learn how to create and verify a report, see [Audit](../audit.md)."""
+
+TEMPLATES = """\
+Pass `--template NAME` to add a table to `report.html` that lists each requirement of a law or review framework next to
+what the records can and cannot show. A template does not change which rows are included, and it is not legal advice."""
 
 
 def page() -> str:
@@ -26,11 +30,12 @@ def page() -> str:
         "## Rows",
         *map(prose, (inspect.getdoc(Row) or "").split("\n\n")),
         "## Columns",
-        table(("column", "meaning"), [(f"`{name}`", words[name]) for name in Row.__struct_fields__]),
+        table(("Column", "Description"), [(f"`{name}`", words[name]) for name in Row.__struct_fields__]),
         "## Outcomes",
-        table(("`outcome`", "meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]),
+        table(("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]),
         "## Templates",
-        table(("`--template`", "source", "limits of the source"), laws),
+        prose(TEMPLATES),
+        table(("`--template`", "Law or guidance", "Applicability"), laws),
     )
     return "\n\n".join(parts)
 

@@ -12,7 +12,8 @@ import trio
 from structlog.testing import capture_logs
 
 from audited import month, rows_of, sign_again, signed_again
-from comity.node.audit.tables import UNPROVED
+from comity.node.audit.statement import FORM
+from comity.node.audit.wording import load_wording
 from comity.protocol.errors import ComityError
 from command_line import comity
 from houses import short_folder
@@ -95,7 +96,7 @@ def test_no_request_and_no_copy_can_be_left_out(reports, place):
     assert {"copied", "copy_approved"} <= {row["outcome"] for row in rows}
     for record in {row["record"] for row in rows}:
         folder = with_rows(report, north, place / record, [row for row in rows if row["record"] != record])
-        assert "No row shows" in comity("verify", folder, status=1).output
+        assert "has no row for" in comity("verify", folder, status=1).output
 
 
 @pytest.mark.slow
@@ -108,24 +109,26 @@ def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, pla
         monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("revocation",))
     comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
     monkeypatch.undo()
-    assert "No row shows" in comity("verify", place / "report", status=1).output
+    assert "has no row for" in comity("verify", place / "report", status=1).output
 
 
 def test_a_row_without_its_proof_is_the_operators_word_and_is_not_whole(reports, place):
     north, report = reports
-    lie = {"outcome": "execute", "bundle": "", "own_word": UNPROVED, "text": "All is well."}
+    unproved = load_wording(FORM)("own.unproved")
+    lie = {"outcome": "execute", "bundle": "", "own_word": unproved, "text": "All is well."}
     rows = [row | lie if row["outcome"] == "refuse" else row for row in rows_of(report)]
     folder = with_rows(report, north, place / "report", rows)
     assert comity("verify", folder, *ALL, "--json", status=1).json["unmet"] == ["whole"]
-    assert "The operator's word:</b> All is well." in (folder / "report.html").read_text()
+    assert "Reported by the operator (unverified):</b> All is well." in (folder / "report.html").read_text()
 
 
 def test_text_of_the_statement_is_marked(reports):
     north, report = reports
     folder = signed_again(report, north, "statement.json", '"missing": []', '"missing": ["<b>Lie"]')
-    assert "The report is wrong: report.html" in comity("verify", folder, status=1).output
+    assert not comity("verify", folder, "--json", status=1).json["page_checked"]
+    assert "report.html does not match" in comity("verify", folder, status=1).output
     page = (sign_again(folder, north, with_page=True) / "report.html").read_text()
-    assert page.count("Lie") == page.count("word: &lt;b&gt;Lie") == 1
+    assert page.count("Lie") == page.count("(unverified): &lt;b&gt;Lie") == 1
 
 
 @pytest.mark.slow
@@ -137,7 +140,7 @@ def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
     folder = signed_again(place / "fifth", north, "statement.json", '"v": 5', '"v": 4')
     folder = signed_again(folder, north, "report.html", "was refused", "was welcome")
     first, second, *_ = comity("verify", folder).output.splitlines()
-    assert first.startswith("The page is unchecked")
+    assert first.startswith("The HTML page was not verified")
     assert "1 refuse" in second
     for part in ("enforced", "whole", "witnessed"):
         assert comity("verify", folder, "--require", part, "--json", status=1).json["unmet"] == [part]
@@ -145,10 +148,37 @@ def test_an_earlier_form_is_no_escape(reports, place, monkeypatch):
     comity("verify", usage, status=1)
 
 
+@pytest.mark.mostly_slow(4)
+@pytest.mark.parametrize(("written", "claimed"), [(7, 6), (6, 7), (7, 5), (5, 7)])
+def test_rejects_the_wording_of_another_format(reports, place, monkeypatch, written, claimed):
+    north, _ = reports
+    monkeypatch.setattr("comity.node.audit.statement.FORM", written)
+    for name, options in (("rows", ()), ("empty", ("--until", "2020-01-01"))):
+        comity("audit", "--home", north.home.path, "--out", place / name, *options)
+        checked = comity("verify", place / name, "--json").json
+        assert (checked["form"], checked["page_checked"], checked["reworded"]) == (written, True, [])
+        relabeled = signed_again(place / name, north, "statement.json", f'"v": {written}', f'"v": {claimed}')
+        assert comity("verify", relabeled, "--json", status=1).json["error"]["code"] == "folder_wrong"
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [
+        ("report.html", "page.controls"),
+        ("decisions.jsonl", "own.no_decision"),
+        ("decisions.csv", "own.no_decision"),
+    ],
+)
+def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
+    north, report = reports
+    folder = signed_again(report, north, name, load_wording(FORM)(key), load_wording(6)(key))
+    assert name in comity("verify", folder, status=1).errors
+
+
 def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
     monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("actuation", "verification"))
     comity("audit", "--home", reports[0].home.path, "--out", place / "report")
-    assert "differs from its records in: outcome" in comity("verify", place / "report", status=1).errors
+    assert "in these columns: outcome" in comity("verify", place / "report", status=1).errors
 
 
 def test_the_parts_of_a_report_have_to_fit_together(reports, place):
@@ -162,8 +192,8 @@ def test_the_parts_of_a_report_have_to_fit_together(reports, place):
     shutil.copy(report / "bundles/0001.bundle", other / "statement.bundle")
     for folder, words in (
         (twice, "twice"),
-        (sign_again(longer, north), "ids that the statement counts"),
-        (sign_again(unlisted, north), "lists no log/headers"),
+        (sign_again(longer, north), "record IDs according to statement.json"),
+        (sign_again(unlisted, north), "required file log/headers"),
         (unsigned, "not the statement that was signed"),
         (other, "not the statement that was signed"),
     ):
@@ -171,6 +201,6 @@ def test_the_parts_of_a_report_have_to_fit_together(reports, place):
     comity("audit", "--home", north.home.path, "--asset", "pooled", "--out", place / "filtered")
     fewer = [row for row in rows_of(place / "filtered") if row["outcome"] != "approved"]
     assert (
-        "leaves out"
+        "is missing the `approved` row"
         in comity("verify", with_rows(place / "filtered", north, place / "e", fewer), status=1).errors
     )

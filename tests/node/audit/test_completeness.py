@@ -46,8 +46,8 @@ def test_a_whole_log_is_green_and_names_its_witness(clinic: Clinic) -> None:
     assert note.cosignature(parse_verifier(log["witnesses"][0]["key"]))[0] == log["witnesses"][0]["until"]
     said = comity("verify", clinic.first, "--witness", log["witnesses"][0]["key"]).output
     assert said.startswith("Rules were enforced")
-    assert f"Witnessed by the member {SOUTH}" in said
-    assert "shows no cosignature" in comity("verify", clinic.first, "--witness", OUTSIDE, status=1).output
+    assert f"Witnessed by coalition member {SOUTH}" in said
+    assert "has no cosignature from" in comity("verify", clinic.first, "--witness", OUTSIDE, status=1).output
     comity("verify", clinic.first, "--witness", "nobody", status=2)
 
 
@@ -68,12 +68,12 @@ def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
     [
         (
             f"UPDATE records SET at = 5, kind = 'start' WHERE {REFUSAL} OR kind = 'intent'",
-            "in: kind, at",
+            ": kind, at",
             True,
         ),
         (
             f"DELETE FROM subjects WHERE row IN (SELECT row FROM records WHERE {REFUSAL})",
-            "in: subjects",
+            ": subjects",
             True,
         ),
         (f"UPDATE records SET body = 'x', erased = 1 WHERE {REFUSAL}", "The body of", False),
@@ -85,7 +85,7 @@ def test_a_report_says_how_much_it_proves(clinic: Clinic, place: Path) -> None:
         ),
         (
             f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL}); {UNSIGN}",
-            "log lacks",
+            "log is missing",
             True,
         ),
     ],
@@ -101,13 +101,13 @@ def test_an_edit_of_the_store_names_the_record(clinic: Clinic, place: Path, scri
 @pytest.mark.parametrize(
     ("script", "words"),
     [
-        (REMOVE, "do not lead to the checkpoint"),
-        (CUT, "do not lead to the checkpoint"),
+        (REMOVE, "do not match the checkpoint"),
+        (CUT, "do not match the checkpoint"),
         ("DELETE FROM logs", "that log is missing"),
         ("UPDATE logs SET ahead = x'01'", "comity key renew"),
         (
             "UPDATE checkpoints SET note = 5, at = 'x'; UPDATE witnessed SET key = x'ff'",
-            "lacks the signature",
+            "is not signed with",
         ),
     ],
     ids=["renumbered", "cut", "no log", "set back", "notes"],
@@ -130,12 +130,15 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
     copy.run()
     unsigned, (forked, _) = folder, copy.audit()
     assert is_missing(
-        comity("verify", forked, "--after", clinic.first, "--json", status=1).json, "two histories"
+        comity("verify", forked, "--after", clinic.first, "--json", status=1).json,
+        "two conflicting histories",
     )
     shorter, _ = clinic.copy(
         place, CUT + UNSIGN + "DELETE FROM leaves WHERE position = (SELECT max(position) FROM leaves)"
     ).audit(status=1)
-    assert is_missing(comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power cut")
+    assert is_missing(
+        comity("verify", shorter, "--after", unsigned, "--json", status=1).json, "power failure"
+    )
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
@@ -145,13 +148,13 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
         patched.setattr(
             row_writing.matters, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
         )
-        assert is_missing(copy.audit(status=1)[1], "No row shows refusal", clinic.refusal)
+        assert is_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
     folder, _ = copy.audit()
     line = (folder / "log/headers").read_text().splitlines()[-1]
     for name, old, new, words in (
-        ("log/headers", line, "", "No signed pruning"),
-        ("statement.json", '"headers": [\n   0', '"headers": [\n   1', "its period needs 0"),
-        ("statement.json", '"log/1.bundle"\n', "", "The timeline lacks"),
+        ("log/headers", line, "", "no signed pruning"),
+        ("statement.json", '"headers": [\n   0', '"headers": [\n   1', "requires positions 0"),
+        ("statement.json", '"log/1.bundle"\n', "", "The timeline is missing"),
     ):
         changed = signed_again(folder, copy, name, old, new)
         assert is_missing(comity("verify", changed, "--json", status=1).json, words)
@@ -164,8 +167,8 @@ def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path,
     copy.cosigned(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
     folder, said = copy.audit()
     assert clinic.refusal in [each["record"] for each in said["log"]["late"] if each["own"]]
-    assert any("Late records" in each for each in said["log"]["exceptions"])
-    assert "whose key you have named" in comity("verify", folder, "--witness", OUTSIDE).output
+    assert any("added to the log late" in each for each in said["log"]["exceptions"])
+    assert "whose key you specified" in comity("verify", folder, "--witness", OUTSIDE).output
     # A second leaf of a record counts at its first place. The epoch states a time two minutes back.
     again = "INSERT INTO leaves SELECT (SELECT count(*) FROM leaves), id FROM records WHERE kind = 'epoch'"
     copy = clinic.copy(place, again)
@@ -186,10 +189,10 @@ def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, plac
     later = int(time.time()) + 86_400
     monkeypatch.setattr(sources, "now", lambda: later)
     folder, said = clinic.copy(place).audit("--since", date_of(later - 60))
-    assert f"{SOUTH} has cosigned the log only until" in "".join(said["log"]["exceptions"])
+    assert f"{SOUTH} has cosigned the log only up to" in "".join(said["log"]["exceptions"])
     assert (folder / "log/headers").read_bytes() == b""
     assert comity("verify", folder, "--after", clinic.first, "--json").json["continues"]
-    assert "name the later report first" in comity("verify", clinic.first, "--after", folder, status=2).errors
+    assert "Verify the newer report" in comity("verify", clinic.first, "--after", folder, status=2).errors
     copy = clinic.copy(place, f"DELETE FROM records WHERE {REFUSAL}")
     assert is_missing(copy.audit("--since", date_of(later - 60), status=1)[1], clinic.refusal)
 
@@ -206,7 +209,7 @@ def test_a_history_continues_under_a_new_key_and_needs_its_earlier_log(clinic: C
     )
     assert is_missing(
         copy.copy(place, f"{REMOVE} {UNSIGN} UPDATE logs SET first = max(first - 1, 0)").audit(status=1)[1],
-        "it continues",
+        "does not match the predecessor",
     )
 
 
@@ -241,7 +244,7 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
     # A pruned record is put back, so that the count is right again.
     back = f"ATTACH '{whole.home.store}' AS whole; INSERT INTO records SELECT * FROM whole.records WHERE {REFUSAL}"
     swapped = pruned.copy(place, f"DELETE FROM records WHERE {mode}; {back}")
-    assert is_missing(swapped.audit(*since, status=1)[1], "may be changes of control")
+    assert is_missing(swapped.audit(*since, status=1)[1], "may describe governance changes")
 
 
 def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: Clinic, place: Path) -> None:
@@ -255,7 +258,7 @@ def test_a_signed_restore_explains_a_loss_and_does_not_continue(clinic: Clinic, 
     folder, said = copy.audit()
     assert "restore" in [each["what"] for each in said["timeline"]]
     after = comity("verify", folder, "--after", earlier, "--json", status=1).json
-    assert (after["continues"], is_missing(after, "A signed restore explains")) == (False, True)
+    assert (after["continues"], is_missing(after, "A signed restore record explains")) == (False, True)
 
 
 def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Path) -> None:
@@ -274,7 +277,7 @@ def test_a_proof_of_two_histories_stands_in_the_report(clinic: Clinic, place: Pa
             core.store.put([core.identity.author.write("misbehaviour", body, int(time.time()))])
     log = copy.audit()[1]["log"]
     assert log["two_histories"] == [one.checkpoint.origin]
-    assert any("proves two histories" in each for each in log["exceptions"])
+    assert any("two conflicting histories" in each for each in log["exceptions"])
 
 
 def test_a_store_of_an_earlier_release_has_no_log(clinic: Clinic, place: Path) -> None:
@@ -299,4 +302,4 @@ def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
 
 def test_a_period_before_the_log_is_not_green(clinic: Clinic, place: Path) -> None:
     _, said = clinic.copy(place).audit("--until", "2020-01-01")
-    assert [each for each in said["log"]["exceptions"] if "after the period" in each]
+    assert [each for each in said["log"]["exceptions"] if "after the end of the reporting period" in each]

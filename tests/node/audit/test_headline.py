@@ -39,7 +39,9 @@ def test_a_witnessed_report_is_green_also_as_a_zip_file(clinic, place):
     assert unmet(clinic.first) == unmet(archive, "--after", archive) == []
     assert not comity("verify", archive, "--json").json["roots_pinned"]
     assert '<p class="verdict">' in (clinic.first / "report.html").read_text()
-    assert "is not one of" in comity("verify", archive, "--require", "whole,green", status=2).errors
+    assert (
+        "enforced, whole, witnessed" in comity("verify", archive, "--require", "whole,green", status=2).errors
+    )
     comity(
         "verify", clinic.first / "statement.bundle", "--roots", clinic.first / "roots.toml", *ALL, status=2
     )
@@ -61,7 +63,7 @@ def test_a_coalition_of_one_is_calm_and_a_key_counts_only_if_the_reader_names_it
                 ["witnessed"],
             )
             assert report["log"]["unwitnessed"] == report["log"]["logs"][0]["size"]
-            assert ("Unconfirmed" in page, 'class="verdict open"' in page) == (is_cosigned, False)
+            assert ("unconfirmed key" in page, 'class="verdict open"' in page) == (is_cosigned, False)
             alone.cosigned(int(time.time()) + 25)
         assert unmet(folder, "--witness", OUTSIDE) == []
         north.comity("observe", "start", "secret_patients_2")
@@ -92,7 +94,7 @@ def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, sc
     monkeypatch.setattr(sources, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}})
     folder, report = copy.audit()
     assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
-    assert "Others confirm it: no, only up to" in comity("verify", folder).output
+    assert "Witnesses confirm the history: no, only up to" in comity("verify", folder).output
 
 
 def test_a_new_cosignature_of_an_old_checkpoint_confirms_no_later_record(clinic, place):
@@ -154,9 +156,7 @@ def test_rows_that_the_log_lacks_are_not_whole(clinic, place, monkeypatch):
     monkeypatch.setattr("comity.node.audit.store_gaps.Coverage.add", lambda *_: None)
     folder, _ = copy.audit()
     monkeypatch.undo()
-    assert (
-        "Own requests that this log lacks" in comity("verify", folder, "--require", "whole", status=1).output
-    )
+    assert "are missing from this log" in comity("verify", folder, "--require", "whole", status=1).output
 
 
 def test_an_added_page_fails_a_requirement_and_a_file_managers_note_does_not(clinic, place):

@@ -83,7 +83,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
         assert all("no legal basis" in row["text"] for row in (declined, decided[1]))
         assert found_in(approved) == ["revoked observation"]
         assert sorted(found_in(decided[1])) == ["revoked credential", "revoked observation"]
-        assert decided[1]["text"].startswith(f"A step of comity exec at {NORTH} asked")
+        assert decided[1]["text"].startswith(f"A step run by comity exec at {NORTH} requested")
         assert "partner" not in (place / "all/report.html").read_text().lower()
         for outcome, count in (("execute", 1), ("refuse", 1), ("approved", 1)):
             assert len(await audit(house, place / outcome, "--outcome", outcome)) == count
@@ -91,9 +91,9 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     # The node leaves out a row whose records are in the bundle.
     line = next(e for e in (place / "all/decisions.jsonl").read_text().splitlines(True) if '"execute"' in e)
     hidden = signed_again(place / "all", house, "decisions.jsonl", line, "")
-    assert "leaves out a row" in comity("verify", hidden, status=1).errors
-    relabelled = signed_again(place / "all", house, "statement.json", '"v": 6', '"v": 1')
-    assert "has not the fields of its form" in comity("verify", relabelled, status=1).errors
+    assert "is missing the `execute` row" in comity("verify", hidden, status=1).errors
+    relabelled = signed_again(place / "all", house, "statement.json", f'"v": {statement.FORM}', '"v": 1')
+    assert "the fields that format 1 requires" in comity("verify", relabelled, status=1).errors
     # The node writes the form of an earlier release.
     with monkeypatch.context() as patched:
         patched.setattr(Matter, "rows", rows_v1.rows_of)
@@ -147,7 +147,7 @@ async def test_findings_after_the_period_are_told_if_their_author_has_a_say(plac
     assert rows["plain/b", "execute"]["found_since"] == rows["plain/c", "execute"]["found_since"] == []
     assert (rows["plain/own", "voted"]["rows_made"], rows["plain/c", "execute"]["rows_made"]) == (None, 1)
     text = (place / "report/report.html").read_text()
-    assert "Its key counts as stolen since" in text
+    assert "Its key is considered compromised as of" in text
     assert "anna" not in text + json.dumps(listed)
     cheated = signed_again(place / "report", north, row_writing.LINES, "stolen_since=", "known_since=")
     assert "found_since" in comity("verify", cheated, status=1).errors
@@ -191,10 +191,12 @@ async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> 
         await run(house, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None)
         await run(house, "key", "renew", "--organization-key", spare, "--again", "all")
         (answer,) = (row for row in await audit(house, place / "report") if row["answer"])
-        assert "counts for nothing from configuration version 2 on" in answer["text"]
+        assert "is invalid from epoch 2 onward" in answer["text"]
         delegate = ("--subject", "agent/a1", "--kind", "agent", "--public", spare.with_suffix(".pub.json"))
         under = ("--class", "data-protection-officer", "--under", credential, "--key", key)
-        assert "is void" in (await run(house, "credential", "issue", *delegate, *under, status=2)).errors
+        assert (
+            "no longer valid" in (await run(house, "credential", "issue", *delegate, *under, status=2)).errors
+        )
 
 
 def test_a_narrowed_permit_is_one_row_and_findings_hold_under_a_later_epoch() -> None:
@@ -236,5 +238,5 @@ def test_a_request_without_votes_is_not_called_deferred():
         "member": "clinic.example",
         "record": "",
     }
-    assert "holds no vote" in in_words(Row(**facts))
+    assert "has no votes" in in_words(Row(**facts))
     assert "was deferred" in in_words(Row(**facts, votes=("clinic.example: defer",)))

@@ -96,10 +96,10 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     person = f"{NORTH}/person/anna ({OFFICER})"
     rows = {(row["outcome"], *row["versions"]): row for row in rows_of(named)}
     made = rows["execute", versions[1]]
-    assert made["authors"] == [f"{NORTH}/person/ben", f"{NORTH}/person/cleo (named by a review)"]
+    assert made["authors"] == [f"{NORTH}/person/ben", f"{NORTH}/person/cleo (according to a review)"]
     assert (made["reviewers"], made["forge_reviews"]) == ([person], [f"{NORTH}/automation/ci ({OFFICER})"])
     assert made["code_digest"] == DIGEST.hex()
-    assert f"the code review {review.id.hex()[:16]} of {NORTH}/person/anna was withdrawn" in made["text"]
+    assert f"code review {review.id.hex()[:16]} by {NORTH}/person/anna was withdrawn" in made["text"]
     assert rows["result_declined", versions[0]]["declined_by"] == [person]
     assert rows["looked", versions[1]]["looked_by"] == [person]
     assert rows["result_approved", versions[1]]["approved_by"] == [person]
@@ -110,10 +110,10 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
         assert not any(name in each.read_bytes() for each in unnamed.rglob("*.*"))
     checked = comity("verify", named, "--json").json
     assert (checked["rows"], checked["rows_unproved"], checked["reworded"]) == (len(rows), 0, [])
-    assert "differs from its records in: reviewers" in comity("verify", forged, status=None).errors
+    assert "in these columns: reviewers" in comity("verify", forged, status=None).errors
     said = comity("verify", place / "a.bundle", "--roots", north.home.roots).output
-    assert f"code of {NORTH}/plain/a: reviewed by spiffe://{NORTH}/person/anna" in why
-    assert (f"reviewed by spiffe://{NORTH}/person/ben" in why, why.count("does not count now")) == (False, 1)
+    assert f"{NORTH}/plain/a: reviewed by spiffe://{NORTH}/person/anna" in why
+    assert (f"reviewed by spiffe://{NORTH}/person/ben" in why, why.count("but no longer")) == (False, 1)
     assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
 
 

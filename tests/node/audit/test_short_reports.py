@@ -48,8 +48,8 @@ def test_a_short_report_has_the_facts_of_a_whole_report_and_fewer_ids(days):
     assert rows_of(days.short) == rows_of(days.whole)
     assert sorted(row["outcome"] for row in rows_of(days.short)) == ["declined", "execute", "refuse"]
     assert (days.short / "log/1.ids").stat().st_size < (days.whole / "log/1.ids").stat().st_size / 4
-    assert "This short report" in (days.short / "report.html").read_text()
-    assert "has all ids" in (days.whole / "report.html").read_text()
+    assert "This is a short report" in (days.short / "report.html").read_text()
+    assert "contains every record ID" in (days.whole / "report.html").read_text()
     assert "cannot compare" in comity("verify", days.short, "--after", days.first, status=2).errors
     assert comity("verify", days.whole, "--after", days.short, "--json").json["continues"]
 
@@ -64,7 +64,7 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
     for words in ((), ("--no-bundles",), ("--outcome", "refuse"), ("--since", "2020-01-01")):
         folder, report = copy.audit("--after", earlier, *words)
         assert comity("verify", folder, "--after", earlier, "--json").json["continues"]
-        assert "Audit mode was on" in str(report["headline"]["reasons"]["enforced"])
+        assert "Audit mode was turned on" in str(report["headline"]["reasons"]["enforced"])
         earlier = folder
 
 
@@ -73,9 +73,9 @@ def test_short_reports_continue_each_other_with_filters_new_keys_and_audit_mode(
     ("script", "words"),
     [
         (f"DELETE FROM records WHERE {REFUSAL}", "is missing"),
-        ("UPDATE records SET at = 5 WHERE log = 'execution'", "No row shows"),
-        (f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL})", "The log was changed"),
-        ("UPDATE subtrees SET root = zeroblob(32)", "The log was changed"),
+        ("UPDATE records SET at = 5 WHERE log = 'execution'", "has no row for"),
+        (f"DELETE FROM leaves WHERE id IN (SELECT id FROM records WHERE {REFUSAL})", "The log was modified"),
+        ("UPDATE subtrees SET root = zeroblob(32)", "The log was modified"),
         ("DELETE FROM logs", "does not continue"),
     ],
 )
@@ -103,7 +103,10 @@ def test_no_root_can_stand_for_records_of_the_period(days, place):
     statement["log"]["subtrees"][origin].append([size - 1, 1, GrowingTree([ids[-32:]]).root().hex()])
     (folder / "statement.json").write_text(json.dumps(statement))
     (folder / "log/1.ids").write_bytes(ids[:-32])
-    assert "lacks ids in the range" in comity("verify", sign_again(folder, days.clinic), status=1).errors
+    assert (
+        "missing record IDs for the range"
+        in comity("verify", sign_again(folder, days.clinic), status=1).errors
+    )
 
 
 @pytest.mark.parametrize(

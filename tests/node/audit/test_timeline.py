@@ -83,10 +83,13 @@ def test_audit_mode_names_its_assets_and_a_cut_list_says_so(world: World) -> Non
     parts = [ON, *many.parts(), OFF, *[ON, OFF] * NAMED_MAX]
     found = timeline(world, [control(world, at, "audit_mode", each) for at, each in enumerate(parts)], 0, 99)
     begins, changes, ends = found.events[:3]
-    assert (begins.what, begins.text) == ("audit_mode_begins", f"Audit mode began for {NORTH}/export.")
+    assert (begins.what, begins.text) == (
+        "audit_mode_begins",
+        f"Audit mode was turned on for {NORTH}/export.",
+    )
     assert (changes.what, ends.what) == ("audit_mode_changes", "audit_mode_ends")
     assert changes.text.endswith("table_19 (and 480 more patterns).")
-    assert found.doubts[-1].text == "This list leaves out 2 more of the times in audit mode."
+    assert found.doubts[-1].text == "Additional audit mode periods not listed here: 2."
 
 
 def test_only_records_that_count_are_events(world: World) -> None:
@@ -115,9 +118,9 @@ def test_only_records_that_count_are_events(world: World) -> None:
     ]
     assert found.events[-1].record == revoked.id.hex()
     assert found.events[-1].text.startswith(
-        f"The credential of person {person.authority.hex()[:8]} of {NORTH}"
+        f"The credential issued to person {person.authority.hex()[:8]} of {NORTH}"
     )
-    assert "has not ended" in found.doubts[0].text
+    assert "has not been turned off" in found.doubts[0].text
 
 
 def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> None:

@@ -59,12 +59,12 @@ async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> N
                 lambda lines: lines["a"].records.append((made_up, "cd" * 32)),
                 "neither the version nor its intent",
             ),
-            (lambda lines: lines["a"].records.append((made_up, m.intents["1"])), "does not ask for it"),
-            (lambda lines: lines["a"].records.append((made_up, m.intents["refused"])), "does not ask for it"),
-            (lambda lines: lines["a"].records.append(lines["b"].records.pop()), "of another line"),
-            (lambda lines: lines["b"].records.clear(), "leaves it out"),
+            (lambda lines: lines["a"].records.append((made_up, m.intents["1"])), "was not requested"),
+            (lambda lines: lines["a"].records.append((made_up, m.intents["refused"])), "was not requested"),
+            (lambda lines: lines["a"].records.append(lines["b"].records.pop()), "a different line"),
+            (lambda lines: lines["b"].records.clear(), "omits this version"),
             (lambda lines: setattr(lines["b"], "size", 2_000), "1 rows and 2 bytes"),
-            (lambda lines: of_payer(lines["a"], made_up), "no such version of its own"),
+            (lambda lines: of_payer(lines["a"], made_up), "no record of writing"),
         ):
             other = restated(folder, m.north, change)
             disputed = (await run(m.south, "usage", "--compare", other, "--json", status=1)).json["disputed"]

@@ -108,45 +108,45 @@ def test_foreign_files_stay_visible(unpack):
 @pytest.mark.parametrize(
     ("problem", "names"),
     [
-        ("leads out", ["../x", "may/../x", "may\\..\\x", "C:x", "c:\\x", "may/.. /x"]),
+        ("points outside", ["../x", "may/../x", "may\\..\\x", "C:x", "c:\\x", "may/.. /x"]),
         ("device", ["may/NUL", "may/com1.txt", "aux/x"]),
         (
             "collides",
             ["may/report.html", "may/Report.HTML", "may/report.html. ", "may\\report.html", "MAY/x"],
         ),
         ("collides", ["may/log", "may/report.html/x", "may/./report.html", "may/re\u200cport.html", "."]),
-        ("Windows forbids", ["may/report.html::$DATA", "may/REPORT~1.HTM", "may/x.", "may/a\nb"]),
-        ("page outside", ["report.html", "june/REPORT.html", "__MACOSX/report.html", "may/log/report.html"]),
-        ("folders deep", ["a/" * 2_000 + "x"]),
+        ("Windows would reject", ["may/report.html::$DATA", "may/REPORT~1.HTM", "may/x.", "may/a\nb"]),
+        ("report page", ["report.html", "june/REPORT.html", "__MACOSX/report.html", "may/log/report.html"]),
+        ("directories deep", ["a/" * 2_000 + "x"]),
     ],
 )
 def test_unsafe_names_are_refused(unpack, problem, names):
     for name in names:
-        with pytest.raises(DecodeError, match=f"sent: the entry .*{problem}"):
+        with pytest.raises(DecodeError, match=f"sent: The entry .*{problem}"):
             unpack(zip_of(name))
 
 
 def test_an_absolute_path_is_refused(unpack, tmp_path):
-    with pytest.raises(DecodeError, match="leads out"):
+    with pytest.raises(DecodeError, match="points outside"):
         unpack(zip_of(str(tmp_path / "x")))
 
 
 @pytest.mark.parametrize(
     ("data", "error", "problem"),
     [
-        (b"PK\5\6" + bytes(18), ConfigError, "no statement.json"),
-        (zip_of("june/statement.json"), ConfigError, "several reports, such as june/ and may/"),
+        (b"PK\5\6" + bytes(18), ConfigError, "not contain statement.json"),
+        (zip_of("june/statement.json"), ConfigError, "multiple reports, including june/ and may/"),
         (listed_with(flag_bits=0x801), ConfigError, "encrypted"),
-        (listed_with(compress_type=ZIP_BZIP2), ConfigError, "another compression"),
+        (listed_with(compress_type=ZIP_BZIP2), ConfigError, "compression method"),
         (listed_with(file_size=2**40), ConfigError, "more than 68,719,476,736 bytes"),
         (listed_with(file_size=2**30), ConfigError, "200 times"),
         (listed_with(external_attr=stat.S_IFLNK << 16), DecodeError, "a link"),
-        (second_name("may/report.html"), DecodeError, "second name"),
-        (listed_with(CRC=1), DecodeError, "damaged"),
-        (listed_with(filename="may/.DS_Store"), DecodeError, "damaged"),
-        (zip_of("may/x", listed=list.pop), DecodeError, "damaged"),
-        (zip_of("may/x", listed=lambda entries: entries.pop(1)), DecodeError, "damaged"),
-        (zip_of()[:-30], DecodeError, "cut short"),
+        (second_name("may/report.html"), DecodeError, "alternate name"),
+        (listed_with(CRC=1), DecodeError, "corrupt"),
+        (listed_with(filename="may/.DS_Store"), DecodeError, "corrupt"),
+        (zip_of("may/x", listed=list.pop), DecodeError, "corrupt"),
+        (zip_of("may/x", listed=lambda entries: entries.pop(1)), DecodeError, "corrupt"),
+        (zip_of()[:-30], DecodeError, "truncated"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

@@ -1,0 +1,67 @@
+"""Loads the frozen wording of each report format from the `frozen` directory.
+
+`comity verify` renders a report's rows and page again and compares the bytes. All text that it renders must therefore
+come from a `Wording`, never from a string literal or from the messages that commands print, which can change at any
+time. Text that a report only stores, such as the statement's `coverage`, is not rendered again and is not frozen.
+
+Changing a released format's phrases or templates, or adding a sentence for a new cause code, requires a new format.
+Copy the newest files, raise `NEWEST_FORM`, allow the number in `folder.Statement`, and write new test vectors.
+
+Spec: docs/spec/report.md section 9.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from typing import Any, Final
+
+from comity.node.store.history import Heading
+from comity.protocol.writing.toml_values import date_of
+
+NEWEST_FORM: Final = 7
+LAST_SHARED_FORM: Final = 6
+"""All formats up to this one share its phrases."""
+_CAUSES_ADDED_IN_6: Final = ("columns_listed", "columns_unlisted", "personal_kept")
+"""Earlier formats have no sentence for these codes, and show the code instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wording:
+    """The phrases of one report format, as `str.format` templates by section and name."""
+
+    sections: Mapping[str, Mapping[str, str]]
+
+    def __call__(self, key: str, /, **values: object) -> str:
+        """Fill in the phrase `SECTION.NAME`. If `count` is 1, prefer the singular form `NAME_one`."""
+        section, _, name = key.partition(".")
+        phrases = self.sections[section]
+        singular = phrases.get(f"{name}_one") if values.get("count") == 1 else None
+        return (singular or phrases[name]).format_map(values)
+
+    def format_name(self, section: str, code: str) -> str:
+        """Return the display name of a record kind or a column."""
+        return self.sections[section].get(code) or code.replace("_", " ")
+
+    def describe_record(self, header: Heading, record: bytes) -> str:
+        """Return a reference to a record, with its kind, ID, and time."""
+        kind = self.format_name("kind", header.kind)
+        return self("record.dated", kind=kind, id=record.hex(), at=date_of(header.at))
+
+
+@cache
+def load_wording(form: int) -> Wording:
+    """Return the phrases of a report format."""
+    sections = read_frozen(f"phrases_{max(form, LAST_SHARED_FORM)}.toml")
+    if form < LAST_SHARED_FORM:
+        for code in _CAUSES_ADDED_IN_6:
+            del sections["cause"][code]
+    return Wording(sections)
+
+
+def read_frozen(name: str) -> dict[str, Any]:
+    """Parse a TOML file in the `frozen` directory."""
+    return tomllib.loads((files("comity.node.audit") / "frozen" / name).read_text(encoding="utf-8"))

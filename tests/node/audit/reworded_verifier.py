@@ -1,0 +1,76 @@
+"""Verifies the report vectors in a process in which Comity's live sentences have been replaced.
+
+`test_wording.py` runs this script. It prints the vectors and terms that the rewording affected.
+"""
+
+import ast
+import json
+import re
+import sys
+from importlib.machinery import SourceFileLoader
+from types import CodeType
+from typing import Any
+
+MARKER = "REWORDED"
+LIVE_MODULES = re.compile(
+    r"comity\.(node\.(audit\.(?!page$)|client\.|facts\.|home\.|messages\.(?!catalogue)|store\.history|views\.)"
+    r"|protocol\.(bodies\.engine_media_types|deciding\.value_obligations|errors|writing\.spelling))"
+)
+"""The modules to reword. The string literals in `audit.page` are markup, and those in `catalogue` include keys."""
+PROSE = re.compile(r"[A-Za-z]{2,}[,.:]? [A-Za-z]+|^[,;]? [a-z]+ ")
+NOT_PROSE = re.compile(r"[\\\[=]|\b(SELECT|FROM|WHERE|CREATE|INSERT|DELETE|PRAGMA)\b")
+read_code = SourceFileLoader.get_code
+
+
+def reword_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+    if not LIVE_MODULES.match(name):
+        return read_code(loader, name)
+    module = ast.parse(loader.get_data(loader.path))
+    for node in ast.walk(module):
+        is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+        if is_text and PROSE.search(node.value) and not NOT_PROSE.search(node.value):
+            node.value = f"{MARKER} {node.value}"
+    return compile(module, loader.path, "exec", dont_inherit=True)
+
+
+def describe_all_terms() -> list[str]:
+    """Return the sentence of each cause, need, and obligation in every frozen format."""
+    from comity.node.audit.past_governance import PastGovernance
+    from comity.node.messages.catalogue import pages
+    from comity.protocol.bodies.outcome import Cause, Need, Obligation
+    from report_vectors import OF_FORMS
+
+    return [
+        PastGovernance(lambda _: None, "", 0, names=False, form=form).sentence(b"", term)
+        for form in OF_FORMS
+        for code, (page, *_) in pages().items()
+        for values in [dict(page.example)]
+        for term in (Cause(code, "", values), Need(code, values), Obligation(code, values))
+    ]
+
+
+def verify_reworded() -> dict[str, Any]:
+    SourceFileLoader.get_code = reword_code
+    from comity.node.messages.catalogue import pages
+    from comity.node.messages.sentences import cause_sentence
+    from comity.protocol.bodies.engine_media_types import VIEW_SEEN
+    from report_vectors import OF_FORMS, result_of
+
+    for page in (page for of_code in pages().values() for page in of_code if page.sentence):
+        object.__setattr__(page, "sentence", f"{MARKER} {page.sentence}")
+    failures = [
+        f"{folder.name}: {vector['about']}"
+        for folder in OF_FORMS.values()
+        for vector in json.loads((folder / "expected.json").read_text())
+        if vector["result"]["status"] == 0 and result_of(folder, vector) != vector["result"]
+    ]
+    live = [cause_sentence("intent_expired", {}), VIEW_SEEN]
+    return {
+        "is_reworded": all(text.startswith(MARKER) for text in live),
+        "failures": failures,
+        "reworded_terms": [sentence for sentence in describe_all_terms() if MARKER in sentence],
+    }
+
+
+if __name__ == "__main__":
+    json.dump(verify_reworded(), sys.stdout)

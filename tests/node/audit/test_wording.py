@@ -1,0 +1,180 @@
+"""The wording of each report format is frozen, complete, and independent of the messages that commands print."""
+
+import ast
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from hashlib import sha256
+from pathlib import Path
+from string import Formatter
+
+import pytest
+
+from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.statement import FORM
+from comity.node.audit.store_gaps import Coverage
+from comity.node.audit.templates import templates
+from comity.node.audit.term_sentences import describe_term
+from comity.node.audit.wording import load_wording
+from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from machine_tools import TOOL_S
+from report_vectors import OF_FORMS, ROOT, hash_file, list_phrases, list_wording
+
+FROZEN = (
+    "Signed reports contain this wording, so changing it makes them fail verification. Undo the change, and put the new"
+    " wording in a new format as described in node/audit/wording.py."
+)
+PHRASES_6_SHA256 = "1f7827fb9d43effce3e86c4ad515095a95ee0156fc9b186e3d280438716366f4"
+"""Pins the phrases that are not whole entries in the `wording.json` of formats 5 and 6."""
+
+
+def read_wording(form: int) -> list[str]:
+    return json.loads((OF_FORMS[form] / "wording.json").read_text())
+
+
+def test_newest_format_has_vectors() -> None:
+    assert max(OF_FORMS) == FORM
+
+
+@pytest.mark.parametrize("form", [form for form in OF_FORMS if form >= 7])
+def test_wording_matches_the_vectors(form: int) -> None:
+    assert list_wording(form) == read_wording(form), FROZEN
+
+
+def test_formats_5_and_6_keep_their_released_wording() -> None:
+    files = {"page.css": "page.css", "templates.toml": "frozen/templates_5.toml"}
+    files["templates_6.toml"] = "frozen/templates_6.toml"
+    assert {f"{name} {hash_file(path)}" for name, path in files.items()} <= {*read_wording(6)}, FROZEN
+    assert sha256("\n".join(list_phrases(6)).encode()).hexdigest() == PHRASES_6_SHA256, FROZEN
+    for form in (5, 6):
+        released = {
+            phrase.replace("node ", "cause ", 1) if phrase.startswith("node ") else phrase
+            for phrase in read_wording(form)
+        }
+        terms = {
+            phrase for phrase in list_phrases(form) if phrase.startswith(("cause ", "need ", "obligation "))
+        }
+        assert terms <= released, FROZEN
+
+
+@pytest.mark.slow
+def test_reports_verify_after_all_live_sentences_are_replaced() -> None:
+    process = subprocess.run(
+        [sys.executable, "-P", Path(__file__).with_name("reworded_verifier.py")],
+        env=os.environ | {"PYTHONPATH": str(ROOT / "tests/support")},
+        capture_output=True,
+        text=True,
+        timeout=TOOL_S,
+        check=False,
+    )
+    assert process.returncode == 0, process.stderr
+    assert json.loads(process.stdout) == {"is_reworded": True, "failures": [], "reworded_terms": []}
+
+
+def find_phrase_uses() -> Iterator[tuple[str, bool, set[str]]]:
+    """Yield each phrase key in a `words(...)` call, whether it is only a prefix, and the values passed with it."""
+    for path in (ROOT / "node/audit").glob("*.py"):
+        for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] in (
+                "words",
+                "_words",
+            ):
+                key, values = call.args[0], {keyword.arg for keyword in call.keywords}
+                for choice in (key.body, key.orelse) if isinstance(key, ast.IfExp) else (key,):
+                    if isinstance(choice, ast.Constant):
+                        yield choice.value, False, values
+                    elif isinstance(choice, ast.JoinedStr):
+                        yield choice.values[0].value, True, values
+
+
+def list_placeholders(template: str) -> set[str]:
+    return {name for _, name, _, _ in Formatter().parse(template) if name}
+
+
+def test_every_phrase_exists_in_each_format_and_gets_its_values() -> None:
+    uses = list(find_phrase_uses())
+    assert len(uses) > 250
+    for form in OF_FORMS:
+        sections = load_wording(form).sections
+        phrases = {
+            f"{section}.{name}": text for section in sections for name, text in sections[section].items()
+        }
+        for key, is_prefix, values in uses:
+            if is_prefix and key in ("out_of_date.", "term.", "value."):
+                continue  # Only some of the phrases in these sections are selected by a computed name.
+            names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
+            for name in (*names, *({f"{key}_one"} & phrases.keys())):
+                assert list_placeholders(phrases[name]) <= values, (form, name)
+
+
+def test_format_7_changes_only_the_text_of_format_6() -> None:
+    old, new = (load_wording(form).sections for form in (6, 7))
+    for section in old.keys() - {"kind", "column"}:
+        assert list(old[section]) == list(new[section])
+        for name in old[section].keys() - {"bundle_invalid"}:
+            unused = list_placeholders(old[section][name]) ^ list_placeholders(new[section][name])
+            assert unused <= ({"count"} if name.endswith("_one") else set()), (section, name)
+    old_tables, new_tables = (
+        {name: [(entry.at, entry.by, entry.outcomes) for entry in law.demands] for name, law in laws.items()}
+        for laws in (templates(6), templates(7))
+    )
+    assert old_tables == new_tables
+
+
+@pytest.mark.parametrize(
+    ("form", "term", "expected"),
+    [
+        (5, Cause("columns_listed"), "Cause: columns listed."),
+        (6, Cause("columns_listed"), "Cause: only the columns that `keep` lists leave."),
+        (7, Cause("columns_listed"), "Cause: only the columns in the `keep` allowlist are exported."),
+        (6, Cause("custom", "r1"), "Cause: The policy's sentence (rule r1)."),
+        (6, Cause("no_quorum"), "Cause: no quorum."),
+        (
+            6,
+            Cause("observation_failed", "", {"member": "m", "asset": "a", "generation": 2, "check": "c"}),
+            "Cause: m reported a failed check (a, generation 2, check c).",
+        ),
+        (
+            6,
+            Cause("custom", "", {"column_classes": "personal"}),
+            "Cause: a rule forbids such columns in this asset (class personal, from its inputs).",
+        ),
+        (
+            6,
+            Need("code_review", {"member": "m", "class": "c"}),
+            "Missing: a review of the code by somebody of m who holds c.",
+        ),
+        (
+            6,
+            Obligation("min_group_rows", {"columns": "a|b", "rows": 5, "distinct": "id"}),
+            "Obligation: leave out groups of fewer than 5 persons (id) by a and b.",
+        ),
+        (6, Obligation("fixed", {"class": "c"}), "Obligation: empty the columns of the class c."),
+        (6, Obligation("coarser", {"column": "a", "first": 2}), "Obligation: cut a after character 2."),
+        (
+            6,
+            Obligation("only_listed", {"column": "id", "list": "l", "within_days": 1}),
+            "Obligation: leave out rows whose id is not in the list l; a withdrawal reaches this version within 1 day.",
+        ),
+    ],
+)
+def test_terms_use_the_wording_of_their_format(
+    form: int, term: Cause | Need | Obligation, expected: str
+) -> None:
+    assert describe_term(load_wording(form), term, {"r1": "The policy's sentence."}) == expected
+
+
+@pytest.mark.parametrize(
+    ("coverage", "is_doubted"),
+    [
+        (Coverage(uncovered=["Any wording."], restore_notes=["Any wording."]), True),
+        (Coverage(uncovered=["The store was restored or copied at 2026-01-01T00:00:00Z."]), True),
+        (Coverage(uncovered=["Any wording."]), False),
+    ],
+)
+def test_restore_is_recognized_by_its_field_or_its_released_text(
+    coverage: Coverage, *, is_doubted: bool
+) -> None:
+    assert bool(Verdict(words=load_wording(FORM), coverage=coverage).reasons()) == is_doubted
