@@ -41,17 +41,17 @@ pytestmark = [
     ),
 ]
 SECRET = "secretzq"
-NESTED, OLDER = "holds fields of its own", "older values"
+NESTED, OLDER = "contains nested fields", "older values"
 UNLISTED, PERSONAL, FOUND = "no list", "a personal column", "found values"
 REFUSALS = {
     NESTED: NESTED,
     "no such column": "no such column",
-    "none of the columns": "allows none of the|no column or item of the request is left",
-    "small groups": "leaves out, by min_group_rows",
-    UNLISTED: r"nobody has listed the columns that may leave. It has the columns id, note\. Run `comity policy review`",
-    PERSONAL: r"the kept column `holder` has the class personal from .*`keep_personal = \[.+holder.+\]`",
-    FOUND: r"the kept column `note` has 1 e-mail address and 1 IBAN\b",
-    OLDER: r"values in (the column )?'email'|not permitted: 'email'",
+    "none of the columns": "does not allow any of the|all of the requested columns or partitions are withheld",
+    "small groups": "filters out with min_group_rows",
+    UNLISTED: r"no allowlist of columns .*\. It has the columns id, note\. Run `comity policy review`",
+    PERSONAL: r"personal data: column `holder` inherits the class `personal` from .*`keep_personal = \[.+holder.+\]`",
+    FOUND: r"personal data: column `note` contains 1 email address and 1 IBAN\b",
+    OLDER: r"values in column 'email'|contains columns that the permit does not allow: 'email'",
 }
 """Each refusal, with its sentence."""
 

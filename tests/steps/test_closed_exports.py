@@ -121,10 +121,7 @@ def states(node, asset, coalition=""):
 def test_an_unlisted_column_stays_and_the_run_names_it_unless_somebody_has_decided(node, caplog):
     with caplog.at_level(logging.WARNING):
         assert list(make(node, "wards", "people")) == ["id", "ward"]
-    assert (
-        "without email, because `keep` does not list them. To decide on them, run `comity policy review`"
-        in caplog.text
-    )
+    assert "not in its `keep` allowlist: email. To review them, run `comity policy review`" in caplog.text
     assert states(node, "wards") == (
         "listed",
         {"id": "kept", "email": "undecided", "holder": "withheld", "ward": "kept"},
@@ -144,21 +141,21 @@ def test_a_column_is_called_withheld_only_if_the_table_had_it(node, tmp_path):
     make(node, "open", "people", lambda people: people[["id", "holder"]])
     assert "email" not in node.says("why", "narrow") + node.says("why", "open")
     assert node.says("why", "open").startswith(f"{NORTH}/open was written without the column holder")
-    assert "this concerns the table that the step returned" in node.says("why", "open")
-    assert f"holder of {NORTH}/open is withheld" in node.says("why", "open.holder")
-    assert "has no column email: the step did not return it" in node.says("why", "open.email")
+    assert "this applies only to the table that the step returned" in node.says("why", "open")
+    assert f"holder of {NORTH}/open was withheld" in node.says("why", "open.holder")
+    assert "has no column named email, because the step did not return it" in node.says("why", "open.email")
     version = node.version("open")
     assert (version["columns_withheld"], version["columns_not_allowed"]) == (["holder"], ["email"])
     rows = report_rows(node, tmp_path / "report")
     assert [rows[name]["columns_withheld"] for name in ("narrow", "open")] == [[], ["holder"]]
-    assert "Withheld columns: holder. This concerns the table that the step returned." in rows["open"]["text"]
+    assert "Columns withheld from the table that the step returned: holder." in rows["open"]["text"]
     assert ("personal" in rows["open"]["classes"], rows["open"]["classes_left"]) == (True, ["outgoing"])
     assert "ithheld" not in rows["narrow"]["text"]
 
 
 def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_path):
     make(node, "wide", "people", lambda people: people.assign(Zorbina=1, **{"zorb@mail.example": 2}))
-    assert "without the columns email, holder and without 2 columns that no record names" in node.says(
+    assert "without the columns email, holder and without 2 columns not named in any record" in node.says(
         "why", "wide"
     )
     node.comity("lineage", "export", "wide", "--out", tmp_path / "bundle")
@@ -166,7 +163,7 @@ def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_p
     assert b"zorb" not in (tmp_path / "bundle").read_bytes().lower()
     verified = " ".join(command("verify", tmp_path / "bundle", "--roots", tmp_path / "roots").output.split())
     assert (
-        "email, holder and 2 more columns that no record names from the table that the step returned"
+        "email, holder and 2 more columns not named in any record from the table that the step returned"
         in verified
     )
 
@@ -178,7 +175,7 @@ def test_the_record_of_processing_lists_the_classes_that_left(node, tmp_path):
     rows = report_rows(node, tmp_path / "report", "--template", "gdpr-30")
     left = {name: rows[name]["classes_left"] for name in ("personal", "masked", "staged")}
     assert left == {"personal": ["outgoing", "personal"], "masked": ["outgoing"], "staged": []}
-    assert "The export has personal data." in rows["personal"]["text"]
+    assert "The export contains personal data." in rows["personal"]["text"]
     recipients = (tmp_path / "report/report.html").read_text().split("30(1)(d)")[1].split("30(1)(e)")[0]
     assert f"<td>{NORTH}/masked</td><td>outgoing</td>" in recipients
     assert "staged" not in recipients
@@ -191,7 +188,7 @@ def test_a_table_of_withheld_columns_counts_no_request_that_stopped(node, tmp_pa
     refusal(node, "shipped/none", "people")
     report_rows(node, tmp_path / "report", "--template", "ai-act-10")
     tables = (tmp_path / "report/report.html").read_text().split("<table")
-    (withheld,) = (table.split("</table>")[0] for table in tables if "obligations</th>" in table)
+    (withheld,) = (table.split("</table>")[0] for table in tables if "Obligations</th>" in table)
     assert f"{NORTH}/masked" in withheld
     assert "shipped/none" not in withheld
 
@@ -203,9 +200,9 @@ def test_an_approver_sees_the_whole_list_or_that_the_step_can_add_columns(node):
 
     assert "only these columns" in written("long_list")
     assert all(name in written("long_list") for name in MANY)
-    assert "leave out each column that the export's" in written("long_list", "Withheld or replaced")
-    assert "the step can add further columns" in written("open")
-    assert "Comity stores no column of it" in written("shipped/none")
+    assert "drop every column that is not on the export's" in written("long_list", "Withheld or masked")
+    assert "the step can add columns with any name" in written("open")
+    assert "Comity does not store any columns" in written("shipped/none")
 
 
 def test_the_doctor_names_undecided_exports_and_unread_personal_columns(node):
@@ -234,7 +231,7 @@ def test_the_note_has_shapes_sources_and_classes_and_no_value(node):
 
 
 def test_a_column_that_was_renamed_upstream_stops_the_step_and_the_review_learns_of_it(node):
-    assert "`login` has the class personal from north.example/" in refusal(node, "renamed", "staged")
+    assert "`login` inherits the class `personal` from north.example/" in refusal(node, "renamed", "staged")
     assert states(node, "renamed")[1]["login"] == "undecided"
 
 
@@ -249,7 +246,7 @@ def test_a_kept_personal_column_that_the_table_lacks_is_no_error(node):
 
 
 def test_an_export_of_only_personal_columns_is_refused_with_the_lines(node):
-    assert "`mask`, `keep_personal` or `plain`" in refusal(node, "only_personal", "people")
+    assert "`mask`, `keep_personal`, or `plain`" in refusal(node, "only_personal", "people")
 
 
 @pytest.mark.parametrize(
@@ -278,13 +275,13 @@ def test_no_line_lifts_a_rule_with_a_condition(node):
 def test_any_column_leaves_a_pivot_but_no_personal_one_and_no_address_as_a_name(node):
     stored = make(node, "pivot", "staged")
     assert (list(stored), set(stored.login)) == (["id", "login", "ward"], {"hidden"})
-    with pytest.raises(comity.WriteRefused, match="the names of its columns are e-mail addresses"):
+    with pytest.raises(comity.WriteRefused, match="column names contain email addresses"):
         write(node, "pivot", pd.DataFrame({"login": ["a"], "ada@mail.example": [1]}))
 
 
 def test_harmless_exempts_single_values_and_is_not_published(node, tmp_path):
     remarks = pd.DataFrame({"id": [1, 2], "remark": ["ask Help@shop.example", "paid"]})
-    with pytest.raises(comity.WriteRefused, match=r"`remark` has 1 e-mail address\."):
+    with pytest.raises(comity.WriteRefused, match=r"`remark` contains 1 email address\."):
         write(node, "remarks", remarks)
     assert states(node, "remarks")[1]["remark"] == "undecided"
     entries = ENTRIES | {"remarks": keeping("id", "remark", more='harmless = ["help@shop.example"]')}
@@ -296,7 +293,7 @@ def test_harmless_exempts_single_values_and_is_not_published(node, tmp_path):
         block.write("remarks", remarks)
     assert states(node, "remarks")[1]["remark"] == "kept"
     with (
-        pytest.raises(comity.WriteRefused, match="has 1 e-mail address"),
+        pytest.raises(comity.WriteRefused, match="contains 1 email address"),
         comity.step(outputs=["remarks"], **options) as block,
     ):
         block.write("remarks", remarks.assign(remark=["help@shop.example", "ada@shop.example"]))
@@ -309,7 +306,7 @@ def test_an_address_in_the_last_batch_of_a_large_table_stops_it(node, monkeypatc
 
     monkeypatch.setattr(batches, "LARGE_BYTES", 1_000)
     table = pa.table({"id": range(5_000), "remark": ["paid"] * 4_999 + ["to ada@mail.example"]})
-    with pytest.raises(comity.WriteRefused, match="has 1 e-mail address"):
+    with pytest.raises(comity.WriteRefused, match="contains 1 email address"):
         write(node, "remarks", table.to_reader(max_chunksize=100))
 
 
@@ -320,12 +317,12 @@ def test_the_node_records_no_column_beyond_the_list(node):
     form = ActuationForm(
         answer.intent, started.start, output.asset, sha256(b"").hex(), 0, "text/csv", columns=["x"]
     )
-    with pytest.raises(NodeError, match="x is outside of the permitted extent"):
+    with pytest.raises(NodeError, match="does not allow the column x"):
         node.bridge.actuate(form)
 
 
 def test_an_asset_that_seems_to_leave_needs_an_entry_of_its_own(node):
-    assert "no entry of the policy says whether it does. It has the columns id" in refusal(
+    assert "no policy entry says whether it is one. It has the columns id" in refusal(
         node, "new_export", "people"
     )
     assert states(node, "new_export")[0] == "unplaced"
@@ -344,7 +341,7 @@ def test_a_block_that_writes_a_file_itself_is_warned_of(node, tmp_path, caplog):
         PEOPLE.to_csv(tmp_path / "all.csv")
         block.write("wards", PEOPLE)
     assert re.search(
-        r"wards seems to write or upload data itself: to_csv in test_closed_exports.py:\d+", caplog.text
+        r"wards appears to write or upload data directly: to_csv in test_closed_exports.py:\d+", caplog.text
     )
 
 
@@ -374,7 +371,7 @@ def test_a_step_may_ship_a_closed_export_unseen(node, annotated, tmp_path):
     assert "shipped/upload: no table" in node.says("why", "shipped/upload")
     node.says("lineage", "export", "shipped/upload", "--out", tmp_path / "bundle")
     verified = command("verify", tmp_path / "bundle", "--roots", node.home / "roots.toml").output
-    assert "Comity did not see what it sent" in verified
+    assert "Comity did not observe what it sent" in verified
 
 
 @pytest.mark.parametrize("source", ["internal_table", "pivot"])
@@ -382,12 +379,12 @@ def test_a_step_that_ships_another_input_does_not_begin_and_gets_the_recipe(node
     monkeypatch.setitem(globals(), "PEOPLE", PEOPLE.assign(login="x"))
     sent = []
     text = shipping(node, source, sent, name=f"of_{source}")
-    assert f"may read only closed exports, but it reads {source}. Use two assets" in text
+    assert f"may read only closed exports, but this one reads {source}. Split it into two assets" in text
     assert not sent
 
 
 def test_a_step_that_turns_out_to_return_nothing_gets_no_record(node):
-    assert "the function has run" in shipping(node, "internal_table", [], annotated=False, name="late")
+    assert "The function ran" in shipping(node, "internal_table", [], annotated=False, name="late")
     with pytest.raises(NotFoundError):
         node.version("shipped/late")
 
@@ -434,13 +431,16 @@ def test_an_asset_without_a_sign_is_warned_of_if_nothing_reads_what_it_writes_el
             patched.setattr(exports, "project_policies", lambda _: project_policies(tmp_path))
             result = dg.materialize(assets, resources=resources, instance=instance)
             lines = (entry.user_message for entry in instance.all_logs(result.run_id))
-            return sorted(line for line in lines if "is no export" in line)
+            return sorted(line for line in lines if "is not declared as an export" in line)
 
     in_bucket, in_file = warnings(closed(ENTRIES))
     assert re.search(
-        r"copied is no export, .*: the IO manager bucket\..*`own_writes = \[\"bucket\"\]`", in_bucket
+        r"copied is not declared as an export, .*: the IO manager bucket\..*`own_writes = \[\"bucket\"\]`",
+        in_bucket,
     )
-    assert re.search(r"sheet is no export, .*: to_csv in test_closed_exports.py:\d+\.", in_file)
+    assert re.search(
+        r"sheet is not declared as an export, .*: to_csv in test_closed_exports.py:\d+\.", in_file
+    )
     assert not warnings(closed(ENTRIES | {"**": 'internal\nown_writes = ["to_csv", "bucket"]'}))
     assert not warnings(policy({"*/**": "internal"}))
 
@@ -461,9 +461,7 @@ def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
 
 def test_the_group_of_an_asset_is_a_sign(node):
     sent = []
-    assert "no entry of the policy says" in shipping(
-        node, "wards", sent, name="grouped", group_name="exports"
-    )
+    assert "no policy entry says" in shipping(node, "wards", sent, name="grouped", group_name="exports")
     assert not sent
 
 
@@ -473,10 +471,10 @@ def test_an_open_export_warns_and_a_narrower_list_outdates_its_version(caplog):
         north = here.member(NORTH)
         here.found("home", [north], policy({"*/out": "outgoing", "*/**": "internal"}), PERSONAL_RULE)
         assert list(write(north, "out", PEOPLE)) == list(PEOPLE)
-        assert "out is an open export: any column leaves unless a rule knows it" in caplog.text
+        assert "out is an open export, so every column is exported unless a rule matches it" in caplog.text
         assert "run `comity policy review`" in caplog.text
         here.change("home", [north], closed({"out": keeping("id"), "**": "internal"}, ""), PERSONAL_RULE)
-        with pytest.raises(comity.InputMissing, match="The columns are: email, holder, ward"):
+        with pytest.raises(comity.InputMissing, match="Affected columns: email, holder, ward"):
             make(north, "reader", "out")
         caplog.clear()
         assert list(write(north, "out", PEOPLE)) == ["id"]
@@ -503,16 +501,14 @@ def test_no_export_begins_until_a_restore_is_confirmed():
 def test_any_column_leaves_under_a_policy_without_classes_but_no_address():
     with running_clinic(closed({"out": keeping("*")}, more=""), PERSONAL_RULE) as north:
         assert list(write(north, "out", PEOPLE.drop(columns="email"))) == ["id", "holder", "ward"]
-        with pytest.raises(comity.WriteRefused, match="`email` has 60 e-mail addresses"):
+        with pytest.raises(comity.WriteRefused, match="`email` contains 60 email addresses"):
             write(north, "out", PEOPLE)
 
 
 @pytest.mark.slow
 def test_an_asset_without_any_pattern_is_stopped_if_it_seems_to_leave():
     with running_clinic(closed({"people": "internal"}), PERSONAL_RULE) as north:
-        with pytest.raises(
-            comity.StepRefused, match=r"to_partner seems to leave the organization \(the word"
-        ):
+        with pytest.raises(comity.StepRefused, match=r"to_partner looks like an export \(the word"):
             write(north, "to_partner", PEOPLE)
         assert states(north, "to_partner") == ("unplaced", {})
         assert len(write(north, "other", PEOPLE)) == len(PEOPLE)
@@ -556,7 +552,7 @@ def test_the_lists_of_two_coalitions_meet_and_an_owners_rule_stays(tmp_path, cap
         assert list(make(north, "narrower", "people")) == ["id"]
         caplog.clear()
         make(north, "only_in_study", "people", lambda people: people[["id", "ward"]])
-        assert "To decide on them, run `comity policy review`." in caplog.text
+        assert "To review them, run `comity policy review`." in caplog.text
         stop = refusal(north, "narrower", "people", lambda people: people.assign(id="zorb@mail.example"))
         assert "`comity policy publish --coalition study`" in stop
         assert institute.step("result", f"{NORTH}/shared").outputs[0].columns == ["id", "holder"]
@@ -608,7 +604,9 @@ def test_an_older_coalition_is_told_to_upgrade():
         site = here.site("home", closed({"out": keeping("id")}), PERSONAL_RULE)
         text = north.says("policy", "publish", "--policy", site / "policy.toml", status=2)
         assert re.search(
-            r"needs an upgrade: it has `keep` or `closed`.*comity\s+coalition\s+upgrade", text, re.DOTALL
+            r"requires a coalition upgrade: it uses `keep` or `closed`.*comity\s+coalition\s+upgrade",
+            text,
+            re.DOTALL,
         )
 
 
@@ -639,6 +637,6 @@ def test_dbt_notes_columns_in_audit_mode_and_fails_for_an_export_of_only_persona
         result = run(north)
         made = {event.asset_key.path[-1] for event in result.get_asset_materialization_events()}
         assert (result.success, made) == (False, {"given", "wards"})
-        assert "`mask`, `keep_personal` or `plain`" in north.says("why", "only_personal")
-        assert "only when it was built" in north.says("why", "wards")
-        assert "only when it was built" not in north.says("why", "given")
+        assert "`mask`, `keep_personal`, or `plain`" in north.says("why", "only_personal")
+        assert "only at build time" in north.says("why", "wards")
+        assert "only at build time" not in north.says("why", "given")

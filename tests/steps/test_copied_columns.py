@@ -30,7 +30,7 @@ pytestmark = [
 PEOPLE = pd.DataFrame(
     {"email": [f"p{n}@mail.example" for n in range(40)], "days": [n % 7 for n in range(40)]}
 )
-WORDS = "`contact` holds the values of `email`"
+WORDS = "`contact` contains the values from `email`"
 CLASSED = {"*/patients": 'health\ncolumn_classes = { identifier = ["email"] }'}
 ENTRIES = {
     **CLASSED,
@@ -111,7 +111,7 @@ def test_a_renamed_column_is_withheld_and_the_node_gets_no_value(north, caplog):
     assert WORDS in caplog.text
     for question in ("out/a", "out/a.contact", "renaming"):
         assert WORDS in north.says("why", question).splitlines()[0]
-    assert "is withheld" in north.says("why", "out/a.contact")
+    assert "was withheld" in north.says("why", "out/a.contact")
     assert not any(b"@mail.example" in data for data in files(north.home).values())
     verified(north, "out/a")
 
@@ -144,7 +144,7 @@ def test_a_declared_source_and_an_aggregate_need_one_intent(north, caplog):
         run="once",
     )
     assert len(north.comity("why", "once")["intents"]) == 2
-    assert "holds" not in caplog.text
+    assert "values from" not in caplog.text
 
 
 @pytest.mark.usefixtures("north")
@@ -181,7 +181,7 @@ def test_a_day_with_one_short_value_or_none_keeps_its_copy():
 def test_a_copy_in_an_index_without_a_name_is_refused(columns):
     saved = []
     asset = comity.Asset("out/indexed", columns=columns, load=lambda: saved[-1], save=saved.append)
-    with pytest.raises(comity.StepRefused, match="the index holds the values of `email`"):
+    with pytest.raises(comity.StepRefused, match="index contains the values of `email`"):
         export(asset, lambda table: table.set_index("email").rename_axis(None))
     assert not saved
 
@@ -198,15 +198,15 @@ def test_a_second_permit_with_a_lower_threshold_is_wider():
 def test_why_says_that_it_cannot_know_of_a_rename_before_the_class(north):
     make("own/raw", renamed(PEOPLE))
     copy("own/raw", "out/wildcard")
-    assert "may remain under another name" in north.says("why", "out/wildcard.email")
+    assert "may still be present under another name" in north.says("why", "out/wildcard.email")
     export("out/wildcard")
-    assert "may remain" not in north.says("why", "out/wildcard.email")
+    assert "may still be present" not in north.says("why", "out/wildcard.email")
 
 
 @pytest.mark.quick
 def test_a_copy_that_escapes_a_mask_because_it_is_listed_gives_a_warning(north, caplog):
     export("own/listed")
-    assert "without a column email to mask" in north.says("why", "own/listed")
+    assert "with no column named email to mask" in north.says("why", "own/listed")
     assert "is NOT masked" in caplog.text
 
 
@@ -216,7 +216,7 @@ def test_a_copy_is_replaced_like_its_source(north):
         assert set(stored("own/by_name").contact) == {"hidden"}
     assert "was masked" in north.says("why", "own/by_name.contact")
     export("own/by_name")
-    assert f"has no column email. {WORDS}" in north.says("why", "own/by_name.email")
+    assert f"has no column named email. {WORDS}" in north.says("why", "own/by_name.email")
     verified(north, "own/by_name")
     export(comity.Asset("own/by_class", columns=["email", "contact"]), with_copy)
     table = stored("own/by_class")
@@ -231,7 +231,7 @@ def test_addresses_among_remarks_are_refused_each_time_and_keep_their_class_at_h
         return pd.DataFrame({"remark": [table.email[3], *(f"note {n}" for n in range(30))], "days": 1})
 
     for _ in range(2):
-        with pytest.raises(comity.StepRefused, match="`remark` holds some values of `email`") as refusal:
+        with pytest.raises(comity.StepRefused, match="`remark` contains some values from `email`") as refusal:
             export(comity.Asset("out/remarks", columns=columns and [*columns, "days"]), remarks)
     assert refusal.value.codes == ["column_copied"]
     assert not files("data/out")
@@ -327,7 +327,7 @@ def test_a_command_is_compared_with_its_input_file(north):
         '(echo contact; seq -f "note %g" 30; echo p1@mail.example) > "$COMITY_OUTPUT_B"'
     )
     refusal = run("next.toml", "--", "sh", "copy.sh", status=1)
-    assert "holds some values" in refusal.output + refusal.errors
+    assert "contains some values" in refusal.output + refusal.errors
     assert "not started" not in refusal.output + refusal.errors
 
 
@@ -375,7 +375,7 @@ def test_a_class_is_masked_in_an_output_without_declared_columns(north):
         assert ("was masked" in north.says("why", f"own/open.{column}")) == (column != "days")
     verified(north, "own/open")
     export("own/open", lambda table: table[["days"]])
-    assert "without a column of the class identifier to mask" in north.says("why", "own/open")
+    assert "with no column in the class identifier to mask" in north.says("why", "own/open")
 
 
 @pytest.mark.usefixtures("north")
@@ -441,7 +441,7 @@ def test_each_coalition_masks_its_own_class(tmp_path, monkeypatch):
 def test_small_groups_over_two_columns_are_named(north):
     export("own/pairs", lambda table: table.assign(sex=[*"fm"] * 20))
     assert len(stored("own/pairs")) == 36
-    assert "fewer than 3 rows by days and sex" in north.says("why", "own/pairs")
+    assert "fewer than 3 rows, grouped by days and sex" in north.says("why", "own/pairs")
     assert "days, sex  4     5 / f, 6 / m" in north.says("withheld", "own/pairs")
 
 
@@ -467,7 +467,7 @@ def test_a_sealed_output_under_a_list_is_begun_again_with_its_keys(tmp_path, mon
         copy("out/sealed", "own/opened")
         assert stored("own/opened").to_dict("list") == {"days": [6] * 5}
         north.says("audit", "--out", "report")
-        for words in ("Withheld columns: contact.", "contact as a copy of email"):
+        for words in ("the step returned: contact.", "contact is a copy of email"):
             assert words in Path("report/decisions.jsonl").read_text()
         command_line.comity("verify", "report", "--roots", "report/roots.toml")
 
@@ -482,7 +482,7 @@ def test_audit_mode_names_unclassed_columns_by_their_values(north):
     export("own/audit/script", lambda table: table.assign(x=table.email))
     materialized(GovernedFilesIOManager(base="data"), audited)
     assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
-    assert "x (its values look like e-mail addresses)" in north.says("observe", "report")
+    assert "x (its values look like email addresses)" in north.says("observe", "report")
     assert list(stored("own/audit/script")) == ["email", "days", "x"]
     assert not any(
         re.search(rb"30 ?1234567", data) for name, data in files(north.home).items() if "store" in name
@@ -505,7 +505,7 @@ def test_a_copy_crosses_into_a_study_which_only_warns_before_the_fifth_edition(
         assert WORDS in north.says("why", "out/open")
         assert not any(b"email" in record.encoded() for record in north.records("study", "intent"))
         verified(north, "out/open", "--coalition", "study")
-        with pytest.raises(comity.InputMissing, match="new version since"):
+        with pytest.raises(comity.InputMissing, match="was materialized after the step read it"):
             export("out/late", lambda table: make("patients", PEOPLE[:5]) and renamed(table))
 
 

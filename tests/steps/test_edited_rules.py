@@ -65,14 +65,14 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     assert not caplog.text
     edit(line='drop = ["days"]')
     make("patients", code_root=".")
-    assert "comity/policy.toml are not in force" in caplog.text
+    assert "comity/policy.toml has unpublished changes" in caplog.text
     with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`$"):
         copy("patients", "partner_export", code_root=".")
     assert "drop days" in north.says("why", "partner_export", "--coalition", "home")
     refused_at = int(time.time())
     eventually(lambda: int(time.time()) > refused_at)
     north.comity("policy", "publish")
-    assert "not in force" not in north.says("why", "partner_export")
+    assert "unpublished changes" not in north.says("why", "partner_export")
     assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name",)
     FILE.write_text(POLICY)
     north.comity("policy", "publish", "--yes")
@@ -82,7 +82,7 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
         copy("patients", "partner_export", code_root=".")
     os.utime(FILE, (0, 0))
     assert copy("patients", "partner_export", code_root=".").versions[0].columns == ("name", "days")
-    assert "no longer in force" in caplog.text
+    assert "is out of date" in caplog.text
 
 
 def test_a_new_class_of_an_input_stops_the_step_that_would_drop_it(north):
@@ -107,12 +107,12 @@ def test_an_error_stops_every_step_only_under_the_setting(north, members, text):
     assert [cause.code for cause in ask(north, "patients").causes] == ["rules_not_published"]
     answer = ask(members[1], "patients")
     assert answer.permit
-    assert "have an error" in answer.warnings[0]
+    assert "has an error" in answer.warnings[0]
 
 
 def test_the_node_opens_no_file(north):
     answer = north.step("patients", policies=[PolicyTexts(str(FILE.absolute()), {})])
-    assert "this file is missing" in answer.warnings[0]
+    assert "the file is missing" in answer.warnings[0]
 
 
 def test_rules_with_partners_only_warn(north):
@@ -168,7 +168,7 @@ def test_a_run_of_dagster_warns_once():
     with dg.DagsterInstance.ephemeral() as instance:
         run = job.execute_in_process(instance=instance, raise_on_error=False)
         lines = [entry.user_message for entry in instance.all_logs(run.run_id)]
-    assert sum(line.startswith("Comity: the rules in") for line in lines) == 1
+    assert sum(line.startswith("Comity: The policy in") for line in lines) == 1
     (failure,) = run.get_step_failure_events()
     assert "would: drop name" in failure.step_failure_data.error.message
 
@@ -178,7 +178,7 @@ def test_a_run_of_dagster_warns_once():
 )
 def test_a_mistyped_name_warns(north, name):
     (warning,) = north.step(name).warnings
-    assert warning.startswith(f"{name} nearly matches the stricter entry */")
+    assert warning.startswith(f"{name} almost matches the stricter policy entry */")
 
 
 @pytest.mark.parametrize("name", ["orders_2024", "region_b", "partner_exports", "partner_report", "patiens"])

@@ -113,7 +113,7 @@ def test_empty_partition_shares_a_table_with_full_ones(node, shape, order, tmp_p
 
 
 def test_empty_export_still_needs_an_allowlist(node):
-    with pytest.raises(comity.WriteRefused, match="nobody has listed"):
+    with pytest.raises(comity.WriteRefused, match="has no allowlist"):
         write(node, "unlisted", EMPTY["no_columns"])
 
 

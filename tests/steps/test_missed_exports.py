@@ -147,7 +147,7 @@ def test_each_kind_of_dagster_asset_is_reported_once(project):
     log = project.materialize(assets, {"drop": WriteOnly()}, partition_key="a")
     expected = ["alias", "dropped", "graph", "parted", "records", "sender", "twin"]
     assert find_unclassified(log) == project.list_unclassified() == expected
-    assert "count looks like an export (the word external in its group)" in log
+    assert "count looks like an export (it has the word 'external' in its group)" in log
 
 
 @pytest.mark.slow
@@ -219,7 +219,7 @@ def test_the_review_writes_no_empty_allowlist_for_columns_it_has_not_measured(pr
 
 def test_messages_about_a_pivot_table(project, caplog):
     project.write("listed", PEOPLE[["ward"]].assign(**dict.fromkeys(PEOPLE.email[:6], 1)))
-    assert "without 6 columns named like an email address" in caplog.text
+    assert "allowlist: 6 columns named like an email address" in caplog.text
     assert "zorb" not in caplog.text
     assert "no longer block it until" in project.publish({"*/out/pivot": 'outgoing\nkeep = ["*"]'})
 
@@ -234,7 +234,7 @@ def test_a_multi_asset_lists_the_exports_that_need_another_run(project, is_audit
     if is_audit_mode:
         project.node.comity("audit-mode", "start", "*/**")
     log = project.materialize([both], raise_on_error=False)
-    assert ("before Comity saw the columns of out/b." in log) != is_audit_mode
+    assert ("before Comity could inspect the columns of out/b." in log) != is_audit_mode
     assert len(project.node.reader().exports().exports) == (2 if is_audit_mode else 1)
 
 
@@ -245,7 +245,7 @@ def test_fully_withheld_export_is_not_sent_back_to_the_review(project):
     with pytest.raises(comity.WriteRefused, match="withholds all of its columns") as caught:
         project.write("out/mail", PEOPLE[["email"]])
     assert "review" not in str(caught.value)
-    assert "not in force" not in project.node.says(*project.review, "--check")
+    assert "not active yet" not in project.node.says(*project.review, "--check")
 
 
 @pytest.mark.slow
@@ -270,12 +270,12 @@ def test_dbt_models_that_write_files_are_reported(project, monkeypatch):
     traced = trace_columns(definitions, tables_of(definitions))
     assert {tuple(table.selected) for table in traced} == {("email", "ward")}
     log = project.materialize(list(definitions.assets), definitions.resources)
-    assert sorted(re.findall(r"(\w+) is no export, but seems to write", log)) == [
+    assert sorted(re.findall(r"(\w+) is not declared as an export, but it appears to write", log)) == [
         "by_macro",
         "printer",
         "settled",
     ]
-    assert re.findall(r"the code of (\w+) seems to write", log) == ["leaky"]
+    assert re.findall(r"The code for (\w+) appears to write", log) == ["leaky"]
     assert find_unclassified(log) == ["by_macro", "printer", "renamed"]
     assert (out / "listed.csv").read_text() == "ward\na\n"
 

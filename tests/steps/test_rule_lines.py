@@ -107,15 +107,15 @@ def exported(asset="export"):
 @pytest.mark.parametrize("columns", [None, list(PEOPLE)])
 def test_a_mask_keeps_its_column_and_no_other_of_that_wildcard(north, columns):
     write(MASK)
-    assert "now: replace email by hidden" in north.says("policy", "publish")
+    assert "added: replace email with hidden" in north.says("policy", "publish")
     assert exported(comity.Asset("export", columns=columns)) == USUAL | {"Email": ["hidden"] * 6}
     assert "was masked: policy.toml:8 masks email" in north.says("why", "export.Email")
     assert exported("deeper/export") == PEOPLE.to_dict("list")
-    assert "in force already" in north.says("policy", "publish")
+    assert "already active" in north.says("policy", "publish")
     assert "Email" in copy("export", "later").versions[0].columns
     north.comity("audit", "--asset", "export", "--out", "report")
     assert command_line.comity("verify", "report", "--json").json["level"] == "re-judged"
-    assert "Withheld columns: patient_id, work_email." in Path("report/report.html").read_text()
+    assert "the step returned: patient_id, work_email." in Path("report/report.html").read_text()
 
 
 LINES = {
@@ -170,7 +170,7 @@ def test_nobody_reads_the_real_values_of_a_version_from_before_a_line(north, rea
     }
     assert "p1@mail" not in str(reader.call("query", sql="from export"))
     for later in ("later", comity.Asset("later", columns=["contact"])):
-        with pytest.raises(ComityError, match=r"makes it again.*Email"):
+        with pytest.raises(ComityError, match=r"materializes it again.*Email"):
             copy("export", later)
     assert outdated[f"{NORTH}/export"] == ["Email"]
     exported()
@@ -198,7 +198,7 @@ def test_a_line_takes_no_column_from_a_rule_for_agents(when):
     for_agents = PERSONAL_RULE.replace("personal-stays", "agents").replace("when {", f"when {{ {when} &&")
     write(MASK, text=WITH_RULES).with_suffix(".cedar").write_text(BASE + PERSONAL_RULE + for_agents)
     for name in ("patient_id", "class:personal"):
-        with pytest.raises(ConfigError, match="the rule agents would no longer"):
+        with pytest.raises(ConfigError, match="rule agents would no longer"):
             read_policy(write(f'pseudonymize = ["{name}"]', text=WITH_RULES))
     for line in (MASK, 'pseudonymize = ["patient_id"]\ncolumn_classes = { plain = ["patient_id"] }'):
         read_policy(write(line, text=WITH_RULES))
@@ -270,7 +270,7 @@ def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(nor
     north.comity("policy", "publish", "--policy", "proposed/policy.toml", "--yes")
     make("patients", pd.DataFrame({name: [name] for name in columns}))
     assert exported("exports/later") == {"segment": ["segment"]}
-    assert "export is refused" in notable[1].next_run()
+    assert "export will be refused" in notable[1].next_run()
     with pytest.raises(comity.StepRefused):
         make(comity.Asset("export", columns=["email"]), pd.DataFrame({"email": ["a@mail.example"]}))
 
@@ -282,16 +282,16 @@ def test_proposed_rules_withhold_all_that_they_call_personal_from_any_export(nor
             None,
             (
                 "dropped (including gone, notes);"
-                " leave out the columns of the class personal (including patient_id, work_email);"
+                " drop all columns classified as personal (including patient_id, work_email);"
                 " exempt Email from these classes"
             ),
         ),
-        (list(PEOPLE), "leave out patient_id, work_email, gone"),
+        (list(PEOPLE), "omit patient_id, work_email, gone"),
     ],
 )
 def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
     write(f'{MASK}\ndrop = ["gone", "notes"]', text=POLICY.replace("export", "feed"))
-    assert "now: drop patient_id, gone, notes, *email (except email)\n" in north.says(
+    assert "added: drop patient_id, gone, notes, *email (except email)\n" in north.says(
         "policy", "publish", "--yes"
     )
     exported(comity.Asset("feed", columns=columns))
@@ -300,44 +300,44 @@ def test_publish_why_and_verify_agree_on_each_column(north, columns, left_out):
     )
     first, second, *_ = north.says("why", "feed.Email").splitlines()
     assert "was masked: policy.toml:8" in first
-    assert second.lower() == "  under the obligation: replace email by hidden"
+    assert second.lower() == "  obligation: replace email with hidden"
     north.comity("lineage", "export", "feed", "--out", "bundle")
     north.comity("coalition", "roots", "--out", "roots.toml")
     (target,) = command_line.comity("verify", "bundle", "--roots", "roots.toml", "--json").json["targets"]
     assert target["sha256"] == hashlib.sha256(Path("data/feed.parquet").read_bytes()).hexdigest()
     assert target["columns"] == "Email, Fälle 2024, ward"
-    assert target["restrictions"].lower().startswith("replace email by hidden; ")
+    assert target["restrictions"].lower().startswith("replace email with hidden; ")
     assert target["restrictions"].endswith(left_out)
     write(f'{MASK}\ndrop = ["ward"]', text=POLICY.replace("export", "feed"))
-    assert "the new rules withhold or change: ward\n  Materialize it again.\n" in north.says(
+    assert "the new rules withhold or change: ward\n  Rematerialize the asset.\n" in north.says(
         "policy", "publish", "--yes"
     )
-    assert "was kept. A stricter policy is in force now" in north.says("why", "feed.ward")
+    assert "was kept. A stricter policy is now active" in north.says("why", "feed.ward")
 
 
 MISTAKES = [
     ('= "outgoing"', '= "outgoign"', "7.*did you mean outgoing"),
-    ('= "outgoing"', '= "elsewhere"', "7.*no rule names the class elsewhere"),
+    ('= "outgoing"', '= "elsewhere"', "7.*class elsewhere is not used by any rule"),
     ("classes.outgoing", "classes.outgonig", "3.*did you mean outgoing"),
     ("personal =", "persnal =", "4.*did you mean personal"),
     (
         '= "outgoing"',
         '= "internal"',
-        "export loses a protection: Comity will no longer drop patient_id, \\*email.*--yes",
+        "export will lose a protection: Comity will no longer drop patient_id, \\*email.*--yes",
     ),
-    ('"*/export"', '"*/exprot"', "export loses"),
-    ('"*email", ', "", "loses a protection: Comity will no longer drop \\*email"),
+    ('"*/export"', '"*/exprot"', "export will lose"),
+    ('"*email", ', "", "will lose a protection: Comity will no longer drop \\*email"),
     (
         '= "outgoing"',
         '= "outgoing"\npseudonymize = ["patient_id"]',
-        "loses a protection: Comity will no longer drop patient_id",
+        "will lose a protection: Comity will no longer drop patient_id",
     ),
     ('= "outgoing"', '= "outgoing"\ndrop = ["wart"]', "8.*did you mean ward"),
     ('"*/patients"', '"*/export"\ndrop = ["ward"]', "never applies"),
     (
         '"*/export"',
         '"*/**"\ndata_class = "internal"\n[[assets]]\npattern = "*/export"',
-        "10.*Move this entry up",
+        "10.*Move this entry above it",
     ),
 ]
 
@@ -348,7 +348,7 @@ def test_a_mistake_publishes_nothing(north):
         write(text=POLICY.replace(old, new))
         assert re.search(words, north.says("policy", "publish", status=2)), new
     write()
-    assert "in force already" in north.says("policy", "publish")
+    assert "already active" in north.says("policy", "publish")
     assert exported() == USUAL
 
 
@@ -377,7 +377,7 @@ def test_the_log_calls_no_dropped_column_masked(north, caplog):
     north.says("policy", "publish")
     with caplog.at_level("INFO", "comity"):
         exported()
-    assert "asks to replace ward by x" in caplog.text
+    assert "required Comity to replace ward with x" in caplog.text
 
 
 @pytest.mark.quick
@@ -387,13 +387,13 @@ def test_the_log_calls_no_dropped_column_masked(north, caplog):
         ('maks = ["a"]', "did you mean mask"),
         ('pseudonymise = ["a"]', "did you mean pseudonymize"),
         ('mask = "email"', "such as"),
-        ('mask = ["email"]\nwithout_flagged = ["class:personal"]', "a row filter needs"),
+        ('mask = ["email"]\nwithout_flagged = ["class:personal"]', "a row filter uses"),
         ('mask = ["*email"]', "is a wildcard"),
         ('generalize = { born = "yaer" }', "did you mean year"),
         ("generalize = { born = {} }", "either"),
-        ('mask = ["a"]\ndrop = ["A"]', "keep one"),
+        ('mask = ["a"]\ndrop = ["A"]', "Remove it from one of the two"),
         ('min_group = { by = "a", szie = 5 }', "did you mean size"),
-        ('drop = ["class:\\"x"]', "not a class"),
+        ('drop = ["class:\\"x"]', "not a valid class"),
         ('pseudonymize = ["birthday"]', "birthday"),
     ],
 )
@@ -433,7 +433,9 @@ def test_partners_get_a_proposal_other_policies_stay_and_their_rules_still_drop(
         here.found("study", [north, institute], policy({"*/shared": "internal"}))
         monkeypatch.setenv("COMITY_HOME", str(north.home))
         assert publish(north, MASK)["coalition"] == "home"
-        assert "for your own coalition" in north.says("policy", "publish", "--coalition", "study", status=2)
+        assert "your organization's internal policy" in north.says(
+            "policy", "publish", "--coalition", "study", status=2
+        )
         Path("comity/study").mkdir()
         Path("comity/study/policy.toml").write_text('name = "more"\n' + POLICY.partition("{}")[0])
         proposal = north.comity("policy", "publish", "--coalition", "study", "--yes")
@@ -455,7 +457,7 @@ def test_a_coalition_of_the_fourth_edition_is_told_to_upgrade():
         assert "comity coalition upgrade" in north.says("policy", "publish", "--yes", status=2)
         north.stop()
         write()
-        assert "The node does not answer" in north.says("policy", "publish", "--yes")
+        assert "The node is not responding" in north.says("policy", "publish", "--yes")
 
 
 def test_the_commands_have_the_words_of_the_manual(north):

@@ -144,7 +144,7 @@ def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, va
 def test_make_keeps_arrays_as_lists_and_names_a_union(tmp_path: Path) -> None:
     extract = Extract(tmp_path, pa.table({"n": [1]}))
     assert extract.made("SELECT unnest([[1, 2]::INT[2], NULL]) AS x")["x"].to_pylist() == [[1, 2], None]
-    with pytest.raises(ValueError, match="the column 'x' is of type UNION"):
+    with pytest.raises(ValueError, match="column 'x' has type UNION"):
         extract.made("SELECT union_value(a := 1) AS x")
 
 
@@ -171,13 +171,13 @@ def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
 def test_a_column_that_cannot_arrive_is_named_and_others_are_served(tmp_path: Path, column: Any) -> None:
     extract = Extract(tmp_path, pa.table({"odd": column, "n": [7]}))
     assert extract.rows("SELECT n FROM t") == [(7,)]
-    with pytest.raises(duckdb.Error, match="the column 'odd' cannot be queried: its type is"):
+    with pytest.raises(duckdb.Error, match=r"Cannot query column 'odd'\. Its type, .* is not supported"):
         extract.rows("FROM t")
 
 
 @pytest.mark.parametrize("kind", [pl.Object, pl.Int128])
 def test_a_type_that_only_polars_has_is_named(kind: Any) -> None:
-    with pytest.raises(UnwritableError, match="the column 'odd' is of type"):
+    with pytest.raises(UnwritableError, match="Column 'odd' has type"):
         arrow_table(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
 
 
@@ -190,7 +190,7 @@ def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_pat
     without_name = permit_of(ALL.asset, ["x"], [])
     extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
     assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
-    with pytest.raises(duckdb.Error, match=r"'x' cannot be queried: .* one order"):
+    with pytest.raises(duckdb.Error, match=r"Cannot query column 'x'\. .* a single order"):
         Extract(tmp_path, risks("high", "low"), risks("low", order=RISKS[::-1])).rows("FROM t")
 
 
@@ -261,7 +261,7 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
     wanted = WantedPartition(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
     extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
     assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
-    with pytest.raises(duckdb.Error, match="the column 'bits' cannot be queried: its type is BIT"):
+    with pytest.raises(duckdb.Error, match=r"Cannot query column 'bits'\. Its type, BIT"):
         extract.rows("SELECT bits FROM t")
 
 

@@ -99,8 +99,8 @@ def test_everything_that_is_cut_says_so(tmp_path: Path) -> None:
     parts = look(tmp_path, stored(tmp_path, wide))
     first = parts["rows"]
     assert (len(first.rows), len(first.rows[0]), len(parts["columns"].rows)) == (ROWS_SHOWN, 100, 101)
-    assert first.notes == ["Rows shown: 20 of 25.", "Columns shown: the first 100 of 101."]
-    assert first.rows[0][0] == "x" * CELL_CHARS + "... (7 more characters are not shown)"
+    assert first.notes == ["Showing 20 of 25 rows.", "Showing the first 100 of 101 columns."]
+    assert first.rows[0][0] == "x" * CELL_CHARS + "... (7 more characters)"
 
 
 def test_five_visits_of_one_patient_are_the_smallest_group(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_five_visits_of_one_patient_are_the_smallest_group(tmp_path: Path) -> No
         ["2", "a"],
         ["5", "b"],
     ]
-    assert "There is no grouping" in look(tmp_path, version)["groups"].notes[0]
+    assert "No groups are shown" in look(tmp_path, version)["groups"].notes[0]
 
 
 def test_the_difference_counts_removed_rows_and_never_shows_them(tmp_path: Path) -> None:
@@ -125,14 +125,14 @@ def test_the_difference_counts_removed_rows_and_never_shows_them(tmp_path: Path)
     parts = look(tmp_path, version, before=before)
     changes = parts["changes"]
     assert (changes.counts, changes.rows) == ({"added": 2, "removed": 1}, [["a", "2", "0"], ["c", "4", "0"]])
-    assert changes.notes[1:4] == ["New columns: y.", "Removed columns: x.", "Columns with another type: n."]
+    assert changes.notes[1:4] == ["New columns: y.", "Removed columns: x.", "Columns whose type changed: n."]
     assert "withdrawn" not in str(parts)
     (tmp_path / KEPT).unlink()
     gone = look(tmp_path, version, before=before)["changes"]
     assert (gone.counts, gone.rows) == ({}, [])
     assert gone.notes[1:] == [
         *changes.notes[1:3],
-        "The rows cannot be compared: the file of that version is gone.",
+        "The rows cannot be compared, because the file for the earlier version is no longer available.",
     ]
 
 
@@ -145,7 +145,7 @@ def test_a_table_beyond_the_settings_shows_its_first_rows_and_names_the_setting(
     assert parts["rows"].rows == [["1"]]
     for name in ("groups", "changes"):
         assert not parts[name].counts
-        assert f"needs more `{bound}`" in parts[name].notes[-1]
+        assert f"Increase `{bound}`" in parts[name].notes[-1]
 
 
 def test_other_bytes_than_the_recorded_ones_show_nothing(tmp_path: Path) -> None:

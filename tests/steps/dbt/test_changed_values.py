@@ -258,8 +258,8 @@ def test_an_enum_is_a_text(database: Database) -> None:
         ("cast('12:34' as time)", term("pseudonym"), "column 'a', but its type is time"),
         ("1234", term("coarser", first=2), "column 'a', but .* leading zeros"),
         ("'1234 secret'", term("coarser", to="year"), "column 'a', but .* not a date"),
-        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "its query failed: "),
-        ("1234", [TermForm("without_flagged", {"column": "b"})], "of 'b', and the table has no such column"),
+        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "The model's query failed: "),
+        ("1234", [TermForm("without_flagged", {"column": "b"})], "on 'b', but the table has no such column"),
     ],
 )
 def test_a_refusal_names_the_column_and_no_value(
@@ -290,7 +290,7 @@ def test_a_refusal_names_the_column_and_no_value(
 def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure: str) -> None:
     model = Database("duckdb", None).model(sql, exists=True, **settings)
     with pytest.raises(
-        UnwritableError, match=f"pseudonym, which needs a table that is built anew.*{cure}.*stays"
+        UnwritableError, match=f"pseudonym, so the table must be fully rebuilt.*{cure}.*remains unchanged"
     ):
         narrow(model, permit_of("north/built", [], term("pseudonym"), VALUES))
 
@@ -301,7 +301,7 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
 )
 def test_original_values_in_a_built_table_are_found(database: Database, terms: Any) -> None:
     database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
-    with pytest.raises(UnwritableError, match=r"has (values in the column|rows .* of) 'a'"):
+    with pytest.raises(UnwritableError, match=r"contains (values in|rows .* on) column 'a'"):
         require_within(BuiltRelation(database.model("")), permit_of("north/built", [], terms, VALUES))
 
 
@@ -362,5 +362,5 @@ def test_a_model_does_not_hash_its_own_pseudonyms_behind_a_view() -> None:
             "create table built as select 'p_' || md5('a') as id; create view seen as from built"
         )
         model = Adapted("duckdb", connection).model("from seen", exists=True)
-        with pytest.raises(UnwritableError, match="pseudonyms of its own table"):
+        with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
             narrow(model, permit_of("north/built", [], [TermForm("pseudonym", {"column": "id"})], VALUES))

@@ -23,7 +23,7 @@ def test_this_dbt_has_every_name_with_its_parameters() -> None:
     [
         ("ModelRunner.no_such_method", "no_such_method"),
         ("ModelRunner.execute(self, node, manifest)", "it has no parameter 'node'"),
-        ("ModelRunner.execute(self, model)", "it also requires the parameter 'manifest'"),
+        ("ModelRunner.execute(self, model)", "it requires the additional parameter 'manifest'"),
     ],
 )
 def test_another_dbt_is_named_with_the_versions_that_fit(
@@ -33,9 +33,9 @@ def test_another_dbt_is_named_with_the_versions_that_fit(
     with pytest.raises(ConfigError) as refused:
         internals.check_dbt()
     said = str(refused.value)
-    assert f"dbt-core {version('dbt-core')} does not fit" in said
+    assert f"dbt-core {version('dbt-core')} is not supported" in said
     assert problem in said
-    assert "Install dbt-core 1.9.3 to 1.12" in said
+    assert "Install a dbt-core version from 1.9.3 to 1.12" in said
 
 
 def replace_again(monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:

@@ -46,4 +46,4 @@ def test_a_bad_plan_ends_the_process_before_dbt_starts(tmp_path: Path, text: str
     # As an error in dbt's log, which `dagster-dbt` shows.
     said = msgspec.json.decode(str(ended.value))["info"]
     assert said["level"] == "error"
-    assert "plan is not a plan for dbt" in said["msg"]
+    assert f"Cannot read the dbt plan file {tmp_path / 'plan'}" in said["msg"]

@@ -69,10 +69,11 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
     )
 
     assert (
-        "pseudonym, and Comity cannot apply that with dbt's adapter spark" in built["masked"].problem.message
+        "pseudonym, but Comity cannot enforce that with the dbt spark adapter"
+        in built["masked"].problem.message
     )
-    assert "the column 'name', by which dbt finds its rows again" in built["parted"].problem.message
-    assert "values in the column 'name'" in built["older"].problem.message
+    assert "column 'name', which dbt uses to match existing rows" in built["parted"].problem.message
+    assert "values in column 'name'" in built["older"].problem.message
     assert tables["older"] == [{"id": 2, "ward": "A", "name": "Bo"}]
     assert "hooked__comity_withheld" in built["hooked"].problem.message
     assert tables.keys() == {"grown_from", "visits", "grouped", "grown", "older", "hooked__comity_withheld"}

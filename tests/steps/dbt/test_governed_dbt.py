@@ -246,7 +246,7 @@ def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
 def test_a_model_that_reads_a_withheld_column_names_the_permit_that_withholds_it(
     warehouse: Warehouse,
 ) -> None:
-    assert "the permit of clinic/it withholds 'name'" in warehouse.error("reads_named")
+    assert "the permit for clinic/it withholds column 'name'" in warehouse.error("reads_named")
 
 
 def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
@@ -258,21 +258,21 @@ def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
 def test_a_contract_keeps_the_shape_without_withheld_values(warehouse: Warehouse) -> None:
     assert warehouse.rows("select id, name from main.promised") == [(1, None)]
     assert warehouse.first.built["model.shop.promised"].columns == ["id"]
-    assert "withholds 'name', which violates the contract's not_null" in warehouse.error("strict")
-    assert "old table" not in warehouse.error("strict")
+    assert "withholds 'name', which violates the not_null constraint" in warehouse.error("strict")
+    assert "existing table" not in warehouse.error("strict")
 
 
 @pytest.mark.parametrize("kind", ["not_null", "primary_key", "check", "unique"])
 def test_explains_a_violated_constraint_before_the_build(warehouse: Warehouse, kind: str) -> None:
     message = warehouse.second.built["model.shop.constrained"].problem.message
-    assert message.count(f"which violates the contract's {kind} constraint") == 1
-    assert '"constrained" is still there' in message
+    assert message.count(f"which violates the {kind} constraint in the model's contract") == 1
+    assert '"constrained" was left in place' in message
     assert warehouse.rows("select min(name) from main.constrained") == [("p1",)]
 
 
 def test_explains_a_custom_constraint_after_the_build_fails(warehouse: Warehouse) -> None:
-    assert "the permit of clinic/it withholds 'name'" in warehouse.error("custom")
-    assert "A failed build leaves any old table in place" in warehouse.error("custom")
+    assert "the permit for clinic/it withholds column 'name'" in warehouse.error("custom")
+    assert "A failed build leaves any existing table in place" in warehouse.error("custom")
 
 
 def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Warehouse) -> None:
@@ -334,7 +334,7 @@ def test_a_table_that_is_kept_keeps_its_shape_without_withheld_values(warehouse:
 
 def test_a_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
     problem = warehouse.second.built["model.shop.keyed"].problem
-    assert "withholds the column 'id', by which dbt finds its rows again" in problem.message
+    assert "withholds column 'id', which dbt uses to match existing rows" in problem.message
     assert warehouse.rows("select id, n from main.keyed") == [(1, 2)]
 
 
@@ -343,7 +343,7 @@ def test_a_model_that_computes_with_a_withheld_column_of_its_own_table_is_refuse
 ) -> None:
     for name in ("since", "unseen"):
         problem = warehouse.second.built[f"model.shop.{name}"].problem
-        assert "withholds the column 'day', which its query reads from its own table" in problem.message
+        assert "withholds column 'day', which the model's query reads from its own table" in problem.message
         assert warehouse.rows(f"select id, day from main.{name}") == [(1, 2)]
 
 

@@ -133,12 +133,12 @@ def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
 def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
     view = Settings("materialized_view")
     warehouse.build("select 1 as id", view, anew=True)
-    with pytest.raises(DbtRuntimeError, match=r"the column 'name'.* Run it with --full-refresh"):
+    with pytest.raises(DbtRuntimeError, match=r"column 'name'.* Run dbt with --full-refresh"):
         warehouse.build("select 1 as id", view)
 
 
 def test_a_withheld_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
-    with pytest.raises(DbtRuntimeError, match="withholds the column 'ID', by which dbt finds its rows again"):
+    with pytest.raises(DbtRuntimeError, match="withholds column 'ID', which dbt uses to match existing rows"):
         warehouse.build(
             'select 1 as "ID", 2 as name', Settings("incremental", unique_key="Id"), permitted="name"
         )
@@ -150,7 +150,7 @@ def test_a_query_that_computes_with_a_withheld_column_of_its_own_table_is_refuse
     sql = "select 2 as id, 'q' as name where 3 > (select count({}) from main.b)"
     warehouse.build(sql.format("id"), Settings("incremental"))
     with pytest.raises(
-        DbtRuntimeError, match="withholds the column 'name', which its query reads from its own"
+        DbtRuntimeError, match="withholds column 'name', which the model's query reads from its own"
     ):
         warehouse.build(sql.format("name"), Settings("incremental"))
 
@@ -166,15 +166,15 @@ def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Wa
 @pytest.mark.parametrize(
     ("sql", "mode", "said"),
     [
-        ("select 1 as id", "restrict", "withholds a part of it"),
-        ("select 1 as id, 2 as more", "execute", "does not list the column 'more'"),
+        ("select 1 as id", "restrict", "withholds some of the model's data"),
+        ("select 1 as id, 2 as more", "execute", "does not allow column 'more'"),
     ],
 )
 def test_with_another_adapter_a_model_is_refused_before_it_is_built(
     warehouse: Warehouse, sql: str, mode: str, said: str
 ) -> None:
     with pytest.raises(
-        DbtRuntimeError, match=f"{said}, and Comity cannot apply that with dbt's adapter snowflake"
+        DbtRuntimeError, match=f"{said}, but Comity cannot enforce that with the dbt snowflake adapter"
     ):
         warehouse.build(sql, Settings("table"), kind="snowflake", mode=mode)
 
@@ -216,20 +216,20 @@ def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_ab
     warehouse: Warehouse,
 ) -> None:
     warehouse.build("select 2 as id", Settings("incremental"), permitted="")
-    with pytest.raises(DbtRuntimeError, match="its older rows have values in 'name'"):
+    with pytest.raises(DbtRuntimeError, match="existing rows contain values in column 'name'"):
         warehouse.build("select 2 as id", Settings("incremental"), permitted="", withheld_above="name")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sql", ["select {'name': 'p'} as id", "select json('{}') as id, 'p' as name"])
 def test_nested_fields_are_refused_before_the_build(warehouse: Warehouse, sql: str) -> None:
-    with pytest.raises(DbtRuntimeError, match="Comity: north/b: column 'id' holds fields of its own"):
+    with pytest.raises(DbtRuntimeError, match="Comity: north/b: Column 'id' contains nested fields"):
         warehouse.build(sql, Settings("view"))
 
 
 def test_nested_fields_of_a_hook_are_taken_back(warehouse: Warehouse) -> None:
     warehouse.build("select 1 as id", Settings("table"))
     warehouse.database.execute("create or replace table b as select {'name': 'p'} as id")
-    with pytest.raises(DbtRuntimeError, match="column 'id' holds fields of its own"):
+    with pytest.raises(DbtRuntimeError, match="Column 'id' contains nested fields"):
         warehouse.built()
     assert warehouse.database.execute("from b").fetchall() == [(None,)]

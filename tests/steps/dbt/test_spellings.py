@@ -97,7 +97,7 @@ def test_a_listed_id_is_left_out_in_each_spelling(tmp_path: Path, place_in_row: 
 
 def test_a_list_of_an_earlier_release_has_to_be_made_again(tmp_path: Path) -> None:
     home, digest = indexed(tmp_path, ["4712"], is_old=True)
-    with pytest.raises(ConfigError, match="an earlier version of Comity made it"):
+    with pytest.raises(ConfigError, match="created by an earlier version of Comity"):
         listed(home, digest, in_any_spelling=True)
     assert listed(home, digest, in_any_spelling=False).hashes
     assert search(home, digest, "4712") == ("id", True)

@@ -79,7 +79,7 @@ def test_a_partition_replaces_its_own_rows(warehouse):
         return published(warehouse, "days", sql, WHOLE, {"key": {"seen": window, "ward": "a"}})
 
     assert [write(*each).contents["key"].rows for each in ((1, 10), (2, 20), (1, 11))] == [1, 1, 1]
-    with pytest.raises(UnwritableError, match="no partition of this run"):
+    with pytest.raises(UnwritableError, match="outside this run's partitions"):
         write(2, 21, of=1)
     assert [row[2] for row in warehouse.rows("days")] == [11, 20]
 
@@ -141,7 +141,7 @@ def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkey
             send = getattr(engine, way)
             monkeypatch.setattr(engine, way, lambda sql, send=send: sent.append(sql) or send(sql))
         publish(target, query, OBLIGED, {"": {}})
-        with pytest.raises(UnwritableError, match="no key"):
+        with pytest.raises(UnwritableError, match="did not provide a pseudonymization key"):
             publish(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
         with engine.transaction(writes=False):
             assert not engine.run(ENGINES[warehouse.dialect].temporaries)
@@ -195,7 +195,7 @@ def test_nested_fields_get_one_refusal_from_a_query_and_from_a_look(warehouse):
         assert refusal(warehouse, "export", sql, NO_EMAIL) == "column_not_restrictable", value
         warehouse.run(f"create table {{s}}.t{number} as {sql}")
         with opened(warehouse.table(f"t{number}"), "asset") as target:
-            with pytest.raises(UnwritableError, match=r"(?i)column 'id' holds fields") as raised:
+            with pytest.raises(UnwritableError, match=r"(?i)column 'id' contains nested fields") as raised:
                 look_after(target, NO_EMAIL, {"": {}}, "", TableBefore())
             assert raised.value.cause.code == "column_not_restrictable"
 
@@ -218,7 +218,7 @@ def test_the_own_pseudonyms_are_not_hashed_again(warehouse):
         "with a as (select * from {s}.export) select * from a",
         "select id, upper(email) as email from {s}.export",
     ):
-        with pytest.raises(UnwritableError, match="pseudonyms of its own table"):
+        with pytest.raises(UnwritableError, match="pseudonyms from its own table"):
             published(warehouse, "export", sql, permit)
     published(warehouse, "export", f"{PEOPLE} where id in (select id from {{s}}.export)", permit)
     assert warehouse.rows("export") == before

@@ -106,7 +106,7 @@ def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
 @pytest.mark.quick
 def test_an_open_transaction_is_refused_and_stays_usable(db):
     db.execute("begin; create table own as select 1")
-    fails(EngineFailedError, "open transaction: commit it first", db, "select 1 as id")
+    fails(EngineFailedError, "open transaction. Commit it first", db, "select 1 as id")
     db.execute("commit")
     assert db.execute("show tables").fetchall() == [("own",)]
 
@@ -143,14 +143,14 @@ def test_a_table_later_in_the_search_path_is_found(db):
 def test_a_temporary_table_cannot_stand_for_the_table(db):
     write(db, "select 1 as id")
     db.execute("create temporary table t as select 2 as id")
-    fails(EngineFailedError, "may mean a temporary table", db, "select 3 as id")
+    fails(EngineFailedError, "could refer to a temporary table", db, "select 3 as id")
 
 
 def test_keys_and_indexes_stay_and_hold(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
         write(db, f"select * from ({sql}) given (id, v)")
-    fails(EngineFailedError, "stays as it was", db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
+    fails(EngineFailedError, "is unchanged", db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
     assert rows(db) == [(1, "b"), (2, "a")]
 
 
@@ -162,7 +162,7 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     assert rows(db) == [(5, 7), (6, 5)]
     fails(
         EngineFailedError,
-        "stays as it was",
+        "is unchanged",
         db,
         "select * replace (if(id = 6, error('no'), id) as id) from t",
     )
@@ -197,7 +197,7 @@ def test_a_read_only_file_is_verified_and_not_written(tmp_path):
 
 @pytest.mark.parametrize("second", ["email", "EMAIL"])
 def test_two_columns_with_one_name_are_refused(db, second):
-    fails(UnwritableError, "a name of its own", db, f"select 'a' as email, 'b' as {second}")
+    fails(UnwritableError, "a unique name", db, f"select 'a' as email, 'b' as {second}")
 
 
 @pytest.mark.quick
@@ -214,7 +214,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     write(db, sql, groups)
     assert [kind for _, kind, *_ in db.execute("describe t").fetchall()] == ["VARCHAR", "VARCHAR[]"]
     write(db, sql, name="earlier")
-    with pytest.raises(UnwritableError, match=r"'v' in the table .* lists values") as refused:
+    with pytest.raises(UnwritableError, match=r"Column 'v' in .* has an enumerated type") as refused:
         write(db, sql, groups, name="earlier")
     assert "rare" not in str(refused.value)
 
@@ -222,8 +222,8 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
 @pytest.mark.quick
 def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
-    fails(UnwritableError, "lists values", db, "select 1 as id, 'a' as v", ONLY_ID)
-    with pytest.raises(UnwritableError, match="lists values"):
+    fails(UnwritableError, "enumerates its values", db, "select 1 as id, 'a' as v", ONLY_ID)
+    with pytest.raises(UnwritableError, match="enumerates its values"):
         require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
 
 
@@ -359,9 +359,9 @@ def test_json_of_a_relation_or_a_written_table_is_nested_too(tmp_path):
     with duckdb.connect(tmp_path / "written.duckdb") as connection:
         connection.execute("create table made as select json('{}') as id")
         for keeps_class in (False, True):
-            with pytest.raises(UnwritableError, match="column 'id' holds fields"):
+            with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
                 restricted(connection.sql("from made"), only("id"), keeps_class=keeps_class)
-    with pytest.raises(UnwritableError, match="column 'id' holds fields"):
+    with pytest.raises(UnwritableError, match="Column 'id' contains nested fields"):
         DuckDBStorage(tmp_path / "own.duckdb").adopt(
             WrittenTable(tmp_path / "written.duckdb", "made"), only("id")
         )

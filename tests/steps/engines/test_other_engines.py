@@ -58,7 +58,7 @@ def test_only_an_unrestricted_query_is_published(sqlite):
         with step(node, outputs=[patients]) as block:
             block.write("patients", comity.Query(PATIENTS))
         with (
-            pytest.raises(ComityError, match="cannot restrict a query in sqlite3"),
+            pytest.raises(ComityError, match="cannot restrict queries in sqlite3"),
             step(node, inputs=[patients], outputs=[export]),
         ):
             worked.append(True)
@@ -71,7 +71,7 @@ def test_rows_are_replaced_whole_or_not_at_all(sqlite):
     content = published(sqlite, "export", "select 1 as id", WHOLE).contents[""]
     assert (content.digest, content.rows) == (UNBOUND.digest, 1)
     assert f"dialect={sqlite.dialect};" in content.media_type
-    with pytest.raises(EngineFailedError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="is unchanged"):
         published(sqlite, "export", "select 2 as id union all select 9", WHOLE)
     assert sqlite.rows("export") == [(1,)]
 
@@ -92,7 +92,7 @@ def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
 )
 def test_a_table_that_would_change_another_is_refused(sqlite, statement):
     sqlite.run("create table export (id integer primary key)", statement)
-    with pytest.raises(UnwritableError, match="trigger, or a foreign key"):
+    with pytest.raises(UnwritableError, match="trigger, or is referenced by a foreign key"):
         published(sqlite, "export", "select 1 as id", WHOLE)
 
 
@@ -108,7 +108,7 @@ def test_an_unknown_driver_gets_standard_sql(dialect):
             "alter table {s}.export add unique (id)",
             "create table {s}.visits (id int references {s}.export (id))",
         )
-        with pytest.raises(UnwritableError, match="trigger, or a foreign key"):
+        with pytest.raises(UnwritableError, match="trigger, or is referenced by a foreign key"):
             published(other, "export", "select 3 as id", WHOLE)
 
 
@@ -116,7 +116,7 @@ def test_a_connection_that_cannot_roll_back_replaces_nothing():
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as real:
         real.execute("create table export as select 1 as id")
         real.set_authorizer(lambda action, *_: sqlite3.SQLITE_IGNORE * (action == sqlite3.SQLITE_TRANSACTION))
-        with pytest.raises(UnwritableError, match="does not roll back"):
+        with pytest.raises(UnwritableError, match="did not roll back"):
             published(Warehouse("", real, "main"), "export", "select 2 as id", WHOLE)
         assert real.execute("select * from export").fetchall() == [(1,)]
 

@@ -127,7 +127,7 @@ def test_a_lost_connection_and_a_full_disk_leave_the_old_table(warehouse, addres
     with ThreadPoolExecutor() as pool, holding(warehouse):
         write = pool.submit(failure, warehouse, WAITS)
         warehouse.run(f"select pg_terminate_backend({waiting(warehouse)[0]})")
-        assert "connection" in write.result().partition("has failed")[2]
+        assert "connection" in write.result().partition("during the commit)")[2]
     small = with_settings(warehouse, address, "-c temp_file_limit=0 -c work_mem=64")
     assert "temporary file size exceeds" in failure(
         small, "select id, '' as email from generate_series(1, 9999) id"
@@ -165,7 +165,7 @@ def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
 def test_a_missing_right_is_named_before_the_work(warehouse, address):
     warehouse.run("create role {s}; grant usage on schema {s} to {s}; grant select, insert on {s}.t to {s}")
     writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
-    assert refusal(writer, NEW).endswith("needs DELETE on the table")
+    assert refusal(writer, NEW).endswith("needs DELETE on the table.")
     assert "needs CREATE on the schema" in refusal(writer, NEW, name="new")
     assert "needs CREATE on the database" in refusal(writer, NEW, name=("elsewhere", "new"))
     warehouse.run("grant delete on {s}.t to {s}", "revoke temporary on database postgres from public")
@@ -174,7 +174,7 @@ def test_a_missing_right_is_named_before_the_work(warehouse, address):
     finally:
         warehouse.run("grant temporary on database postgres to public")
     reader = with_settings(warehouse, address, "-c default_transaction_read_only=on")
-    assert "a session that may write" in refusal(reader, NEW)
+    assert "a read-write session" in refusal(reader, NEW)
     warehouse.run("create table {s}.closed as table {s}.t")
     assert "permission denied for table closed" in failure(writer, "select * from {s}.closed")
     written(writer, NEW, pseudonyms("email"))
@@ -187,7 +187,7 @@ def test_a_function_neither_writes_nor_shows_a_value(warehouse):
         "delete from {s}.other": "cannot execute DELETE",
         "truncate {s}.other": "cannot execute TRUNCATE",
         "perform nextval('{s}.numbers')": "cannot execute nextval()",
-        "raise disk_full using message = (select email from {s}.t)": "SQLSTATE 53100, DiskFull. Its text",
+        "raise disk_full using message = (select email from {s}.t)": "SQLSTATE 53100, DiskFull. The error message",
     }.items():
         warehouse.run(
             f"create or replace function {{s}}.f() returns int language plpgsql as $$begin {body}; return 2; end$$"
@@ -237,7 +237,7 @@ def test_a_table_whose_rows_reach_further_is_refused(warehouse):
             "create trigger noting after delete on {t} execute function {s}.f()": "the trigger noting",
             "create rule keeping as on delete to {t} do instead nothing": "the rule keeping",
             "create table {t}_child () inherits ({t})": "inherits from it",
-            "alter table {t} add parent int references {t} on delete cascade": "points at it",
+            "alter table {t} add parent int references {t} on delete cascade": "references it",
             "alter table {t} add twice int generated always as (2 * id) stored": "twice is generated",
         }.items()
     ):
@@ -347,7 +347,7 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
         assert warehouse.rows("t")[0][1].startswith("p_")
         if not autocommit:
             connection.cursor().execute(f"delete from {warehouse.schema}.t")
-            with pytest.raises(EngineFailedError, match="not committed"):
+            with pytest.raises(EngineFailedError, match="uncommitted changes"):
                 written(borrowed, NEW)
             assert len(warehouse.rows("t")) == 1
 
@@ -382,7 +382,9 @@ def test_fields_count_inside_of_arrays_and_domains(warehouse):
         "create domain {s}.note as jsonb; create domain {s}.notes as {s}.note[]; create domain {s}.person as {s}.t",
     )
     for kind in ("hstore", "hstore[]", "record", "{s}.t", "{s}.note", "{s}.notes[]", "{s}.person[]"):
-        assert "'id' holds fields" in refusal(warehouse, f"select null::{kind} as id", only("id"), name="u")
+        assert "'id' contains nested fields" in refusal(
+            warehouse, f"select null::{kind} as id", only("id"), name="u"
+        )
     written(warehouse, "select array['a'] as id, '{}'::json as withheld", only("id"), name="u")
     written(warehouse, "select '{}'::json as id", name="whole")
 
@@ -435,7 +437,7 @@ def test_samples_that_analyze_leaves_need_a_superuser(warehouse, address, change
     warehouse.run(*SAMPLED, change)
     written(with_settings(warehouse, address, f"-c role={warehouse.schema}"), sql, only("id"), name="p")
     assert has_samples(warehouse)
-    assert "Let a superuser run" in caplog.text
+    assert "Ask a superuser to run" in caplog.text
     written(warehouse, sql, only("id"), name="p")
     assert (has_samples(warehouse), len(caplog.records)) == (False, 1)
 
@@ -446,14 +448,20 @@ def test_a_look_clears_the_statistics_or_warns(warehouse, address, caplog):
     for role, stays in ((reader, True), (warehouse, False), (reader, False)):
         with opened(role.table("p1"), "out") as target:
             look_after(target, only("id"), {"": {}}, "", TableBefore())
-        assert (has_samples(warehouse), caplog.text.count("Let the owner run ANALYZE")) == (stays, 1)
+        assert (has_samples(warehouse), caplog.text.count("Ask the table's owner to run: ANALYZE")) == (
+            stays,
+            1,
+        )
 
 
 def test_hidden_rows_pass_no_threshold(warehouse, address):
     warehouse.run("alter table {s}.t enable row level security")
     permit = permit_of("out", [], [TermForm("min_group_rows", {"column": "id", "rows": 2})])
     reader = with_settings(warehouse, address, "-c role=pg_read_all_data")
-    with opened(reader.table("t"), "out") as target, pytest.raises(UnwritableError, match="may hide rows"):
+    with (
+        opened(reader.table("t"), "out") as target,
+        pytest.raises(UnwritableError, match="Row-level security may prevent"),
+    ):
         look_after(target, permit, {"": {}}, "", TableBefore())
 
 

@@ -88,9 +88,13 @@ def test_a_subscriber_follows_each_write(replicated, definition, publication, mo
             "",
             "compare the values of its column more",
         ),
-        ("create table {s}.t (id int, more text)", "(id)", "the publication lists its columns"),
-        (PARTS, f"(id) {VIA_ROOT}", "the publication lists its columns"),
-        (PARTS + "; alter table {s}.t1 add primary key (id)", VIA_ROOT, "t1 has another replica identity"),
+        ("create table {s}.t (id int, more text)", "(id)", "the publication has a column list"),
+        (PARTS, f"(id) {VIA_ROOT}", "the publication has a column list"),
+        (
+            PARTS + "; alter table {s}.t1 add primary key (id)",
+            VIA_ROOT,
+            "t1 has a different replica identity",
+        ),
     ],
     ids=["json", "nested_point", "list", "list_via_root", "mixed"],
 )

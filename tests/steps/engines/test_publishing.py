@@ -35,7 +35,7 @@ def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
     assert warehouse.rows("seen") == [(1, None), (2, None)]
-    with pytest.raises(EngineFailedError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="is unchanged"):
         written(warehouse, f"{NEW} union all {NEW}")
     assert warehouse.rows("seen") == [(1, None), (2, None)]
 
@@ -72,7 +72,7 @@ def test_a_statement_that_writes_does_not_run(warehouse):
     ]
     for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}", *hidden):
         with pytest.raises(
-            (UnwritableError, EngineFailedError), match=r"only reads|does not accept the query"
+            (UnwritableError, EngineFailedError), match=r"single read-only SELECT|rejected the query"
         ):
             written(warehouse, sql)
     assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
@@ -103,11 +103,11 @@ def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     for columns, message in {
         "id": "lacks 'email'",
         "id, email, 1 as more": "adds 'more'",
-        "email as id, email": "'id' is of type",
-        "id * 1.5 as id, email": "'id' is of type",
+        "email as id, email": "'id' has type",
+        "id * 1.5 as id, email": "'id' has type",
     }.items():
         assert message in refusal(warehouse, f"select {columns} {fails}")
-    assert "'id' is of type" in refusal(warehouse, NEW, pseudonyms("id"))
+    assert "'id' has type" in refusal(warehouse, NEW, pseudonyms("id"))
     assert "DROP NOT NULL" in refusal(warehouse, NEW, only("email"))
     assert warehouse.rows("t") == OLD
 
@@ -117,7 +117,7 @@ def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     assert "it is a view" in refusal(warehouse, NEW, name="seen")
     warehouse.run("create table {s}.child (id integer references {s}.t (id))")
-    assert "child points at it" in refusal(warehouse, NEW)
+    assert "child references it" in refusal(warehouse, NEW)
 
 
 def test_partitions_replace_their_own_rows(warehouse):
@@ -128,11 +128,11 @@ def test_partitions_replace_their_own_rows(warehouse):
     first = write(1, "abc", "aabc")
     assert [each.rows for each in first.values()] == [2, 1, 1]
     assert write(2, "bc", "b")["c"].rows == 0
-    with pytest.raises(UnwritableError, match="rows of no partition"):
+    with pytest.raises(UnwritableError, match="outside this run's partitions"):
         write(3, "a", "ab")
     assert warehouse.rows("wards") == [(1, "a"), (1, "a"), (2, "b")]
     assert write(1, "a", "aa")["a"] == first["a"]
-    assert "tells partitions apart" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
+    assert "the partition column" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
 
 
 def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):
@@ -154,7 +154,7 @@ def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zo
     assert write(8, "08 00:00:00", "08 23:59:59") == 2
     assert write(9, "09 00:00:00") == 3
     assert write(8, "08 12:00:00") == 2
-    with pytest.raises(UnwritableError, match="rows of no partition"):
+    with pytest.raises(UnwritableError, match="outside this run's partitions"):
         write(8, "09 00:00:00")
 
 
@@ -180,11 +180,11 @@ def test_a_look_that_misses_the_new_rows_passes_nothing(warehouse, caplog):
                 warehouse.run(f"insert into {{s}}.weeks values {row}")
             return look_after(target, permit, parts, "", before)[key].rows
 
-    with pytest.raises(UnwritableError, match="new rows of no partition of this run: 2"):
+    with pytest.raises(UnwritableError, match="2 rows appeared outside this run's partitions"):
         look("W1", ("1", "a"), ("1", "a"))
     assert look("2") == 0
-    assert "no row of the partition 2" in caplog.text
+    assert "Partition 2 has no rows" in caplog.text
     for arguments in (("1", ("3", "rare")), ("W3",)):
-        with pytest.raises(UnwritableError, match=r"min_group_rows .* rows of no partition"):
+        with pytest.raises(UnwritableError, match=r"min_group_rows .* outside this run's partitions"):
             look(*arguments)
     assert look("4", ("4", "a"), ("4", "a")) == 2

@@ -46,7 +46,7 @@ def test_a_column_that_is_made_from_a_withheld_class_is_withheld(node, dialect):
 def test_a_class_that_is_not_withheld_stays_or_the_query_is_refused(node, columns):
     warehouse, write = clinic_in(node, "duckdb")
     with pytest.raises(
-        WriteRefused, match=r"'contact' may be made from the column 'email' of the class identifier"
+        WriteRefused, match=r"'contact' may be derived from column 'email' with the class identifier"
     ):
         write("own/renamed", RENAMES, columns=columns)
     assert (
@@ -65,7 +65,7 @@ def test_a_class_that_is_not_withheld_stays_or_the_query_is_refused(node, column
 
 def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
     _, write = clinic_in(node, "duckdb")
-    with pytest.raises(WriteRefused, match="Declare its sources"):
+    with pytest.raises(WriteRefused, match="Declare the column's sources"):
         write("out/declared", RENAMES, columns=["id", "contact"])
     said = {"columns": ["id", "contact"], "sources": {"contact": ["email"]}}
     assert write("out/declared", RENAMES, **said) == (["id"], ("contact",))
@@ -78,9 +78,9 @@ def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
 
 def test_a_copy_of_a_replaced_column_and_an_untraceable_query_are_refused(node):
     _, write = clinic_in(node, "duckdb")
-    with pytest.raises(
-        WriteRefused, match="pseudonym of the column 'id', but the column 'copy' is made from it"
-    ):
+    with pytest.raises(WriteRefused, match="pseudonym on column 'id', but column 'copy' is derived from it"):
         write("own/pseudonyms", "select id, email, id + 0 as copy from {s}.patients")
-    with pytest.raises(WriteRefused, match="cannot tell which columns are made from a classed column"):
+    with pytest.raises(
+        WriteRefused, match="cannot determine which columns are derived from classified columns"
+    ):
         write("out/hidden", "select * from query('select email as contact from {s}.patients')")

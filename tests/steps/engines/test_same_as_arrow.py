@@ -245,9 +245,11 @@ def test_a_look_at_a_written_table_counts_persons(warehouse):
     table = pa.table(SPELLED)
     warehouse.run(f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(SPELLED, 'text'))}")
     with opened(warehouse.table("t"), "asset") as target:
-        with pytest.raises(UnwritableError, match=r"(?i)by min_group_rows of 'ward': 19"):
+        with pytest.raises(
+            UnwritableError, match=r"(?i)19 rows that the permit filters out with min_group_rows on 'ward'"
+        ):
             look_after(target, permit_for("ward patient"), {"": {}}, "", TableBefore())
-        with pytest.raises(UnwritableError, match="no look at a table confirms"):
+        with pytest.raises(UnwritableError, match="cannot verify these obligations by inspecting"):
             look_after(target, permit_for("ward"), {"": {}}, "", TableBefore())
 
 

@@ -120,7 +120,7 @@ def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
             return numbers(*arguments)
 
         monkeypatch.setattr(target.engine, "numbers", after_another_writer)
-        with pytest.raises(UnwritableError, match="has changed while Comity checked it"):
+        with pytest.raises(UnwritableError, match=r"detected a change to .* while checking it"):
             look_after(target, only("id", "ward", "days"), {"": {}}, "", TableBefore())
 
 

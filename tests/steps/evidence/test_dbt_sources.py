@@ -111,7 +111,7 @@ def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(
     (tmp_path / "common").rename(root / "dbt_packages/own")
     assert DbtSources(root).lists("stays") == sources.lists("stays")
     for text in ("models: [", "models: [1]", "- 1"):
-        with pytest.raises(ConfigError, match="cannot be measured"):
+        with pytest.raises(ConfigError, match="Cannot hash the dbt project"):
             lists_in(root, {"models/schema.yml": text})
 
 
@@ -142,4 +142,4 @@ def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
     lists_in(root, {"models/inner/deep.sql": "select 1"})
     assert "models/inner/deep.sql has changed" in HeldModels(plan).parsed(str(root), GRAPH, [])
     lists_in(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
-    assert "deep.sql was written while dbt read it" in began.parsed(str(root), GRAPH, [])
+    assert "deep.sql was modified while dbt was reading it" in began.parsed(str(root), GRAPH, [])

@@ -67,7 +67,7 @@ def test_a_value_names_its_device():
         assert device_of(f"{kind}:my program") == Program(kind, "my program")
     assert device_of("nitro:absent").identity() == device_of("snp:absent").identity() == (b"", b"")
     for text in ("", "tpm", "tpm2:", "snp:", "nitro", "snp_vtpm:"):
-        with pytest.raises(ConfigError, match="names no device"):
+        with pytest.raises(ConfigError, match="Invalid COMITY_ATTESTER value"):
             device_of(text)
 
 
@@ -117,10 +117,10 @@ def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
 @pytest.mark.parametrize(
     ("files", "said"),
     [
-        ({"provider": b"tdx_guest\n"}, "its provider is 'tdx_guest'"),
+        ({"provider": b"tdx_guest\n"}, "unexpected provider 'tdx_guest'"),
         ({"generation": b"2\n"}, "Another process wrote"),
         ({"outblob": b""}, "is empty"),
-        ({"outblob": bytes(QUOTED_BYTES_MAX)}, "more than 65536 bytes"),
+        ({"outblob": bytes(QUOTED_BYTES_MAX)}, "exceeds 65536 bytes"),
     ],
 )
 def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
@@ -128,7 +128,7 @@ def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
         kernel.quote("snp", b"report", **files)
 
 
-@pytest.mark.parametrize("advice", ["No such file.*the module tdx_guest", "root.*tdx:PROGRAM"])
+@pytest.mark.parametrize("advice", ["No such file.*the tdx_guest module", "root.*tdx:PROGRAM"])
 def test_a_machine_without_reports_or_root_is_told_what_it_needs(tmp_path, advice):
     with pytest.raises(ConfigError, match=advice):
         device_of(f"tdx:{tmp_path}/absent").quote(NONCE)
@@ -148,10 +148,10 @@ def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
 @pytest.mark.parametrize(
     ("script", "said"),
     [
-        ("echo half; exit 3", "it exited with 3"),
+        ("echo half; exit 3", "it exited with status 3"),
         ("true", "is empty"),
-        ("yes", "more than 65536 bytes"),
-        ("exec >&-; sleep 60", "in time"),
+        ("yes", "exceeds 65536 bytes"),
+        ("exec >&-; sleep 60", "timed out"),
     ],
 )
 def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
@@ -161,7 +161,7 @@ def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
 
 
 def test_a_missing_program_is_named(tmp_path):
-    with pytest.raises(ConfigError, match=r"absent of COMITY_ATTESTER gave no evidence: No such file"):
+    with pytest.raises(ConfigError, match=r"absent returned no evidence: No such file"):
         device_of(f"snp_vtpm:{tmp_path}/absent").quote(NONCE)
 
 
@@ -170,7 +170,7 @@ def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
     monkeypatch.setattr(devices, "PROGRAM_S", 0.3)
     os.mkfifo(tmp_path / "pipe")
     held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
-    with pytest.raises(ConfigError, match="in time"):
+    with pytest.raises(ConfigError, match="timed out"):
         program(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").quote(NONCE)
     select.select([held], [], [], 5)
     assert os.read(held, 1) == b""  # While a writer lives, this raises.

@@ -111,7 +111,7 @@ async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: 
 
     async with solo(place) as house:
         changed = await trio.to_thread.run_sync(run, house.home.path, "a = 2\n")
-        assert "a_package.py, which the process has loaded, was changed" in str(
+        assert "a_package.py, which this process had loaded, was modified" in str(
             failure(changed, "plain__table")
         )
         assert not (place / "tables" / "plain" / "table").exists()
@@ -143,7 +143,7 @@ def test_an_image_is_named_by_its_digest(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("COMITY_IMAGE", f"study@sha256:{'ab' * 32}")
     assert measure_context(code).image == "ab" * 32
     monkeypatch.setenv("COMITY_IMAGE", "study:latest")
-    with pytest.raises(ConfigError, match="A tag can move"):
+    with pytest.raises(ConfigError, match="A tag is not enough"):
         measure_context(code)
 
 

@@ -104,7 +104,7 @@ def test_the_digest_stays_between_tries_and_places_until_a_caller_is_edited(tmp_
         path = f"{folder}/plugins:{folder}/operators:{os.environ.get('PYTHONPATH', '')}"
         command, variables = [sys.executable, folder / "dags/main.py"], os.environ | {"PYTHONPATH": path}
         ended = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
-        assert "main.py was changed after this process had loaded it" in ended.stderr
+        assert "main.py was modified after this process loaded it" in ended.stderr
         first, second = ended.stdout.split()
         assert first == second
         return first
@@ -149,7 +149,7 @@ def test_a_module_that_was_edited_after_its_import_is_refused_until_it_is_reload
     request.addfinalizer(lambda: sys.modules.pop("zq_plugin"))
     before = measure("import zq_plugin")
     write(tmp_path, {"plugins/zq_plugin.py": PLUGIN.replace(old, new).partition("def removed")[0]})
-    with pytest.raises(ConfigError, match=r"zq_plugin\.py was changed after this process had loaded it"):
+    with pytest.raises(ConfigError, match=r"zq_plugin\.py was modified after this process loaded it"):
         measure("import zq_plugin")
     importlib.reload(plugin)
     assert measure("import zq_plugin").digest != before.digest
@@ -172,4 +172,4 @@ else:
 def test_a_worker_that_is_forked_after_an_edit_still_has_the_old_module(tmp_path):
     write(tmp_path, {"zq_operator.py": OPERATOR, "zq_plugin.py": PLUGIN, "main.py": SCHEDULER})
     ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=True)
-    assert "zq_plugin.py was changed after this process had loaded it" in ended.stderr
+    assert "zq_plugin.py was modified after this process loaded it" in ended.stderr

@@ -157,7 +157,7 @@ def test_a_run_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
     other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
     found = {asset: sources_in(other, [asset]) for asset in expected}
     assert {asset: set(one.files) for asset, (one,) in found.items()} == expected
-    with pytest.raises(ConfigError, match="makes misspelled"):
+    with pytest.raises(ConfigError, match="produces misspelled"):
         sources_in(other, ["misspelled"])
     assert run(load(files, module).defs).success
     assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
@@ -182,7 +182,7 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
     older = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
     Path(older.__file__).write_text(text)
     Path(older.__cached__).unlink(missing_ok=True)
-    with pytest.raises(ConfigError, match="was changed after this process had loaded it"):
+    with pytest.raises(ConfigError, match="was modified after this process loaded it"):
         older.main()
     # Another loader may have rewritten the code, so the step runs.
     older.__loader__ = None
@@ -251,7 +251,7 @@ def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
         ).defs
     )
     assert result.success != is_reviewed
-    assert result.success or "ward/sql/visits.sql was changed" in str(failure(result, "visits"))
+    assert result.success or "ward/sql/visits.sql was modified" in str(failure(result, "visits"))
 
 
 @pytest.mark.parametrize(

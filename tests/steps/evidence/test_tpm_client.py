@@ -110,7 +110,7 @@ def test_many_callers_share_one_tpm(swtpm):
 
 
 def test_nothing_stays_loaded_after_an_error(swtpm):
-    with pytest.raises(ConfigError, match="refused Quote with the code 0x1d5"):
+    with pytest.raises(ConfigError, match="rejected Quote with error code 0x1d5"):
         device_of(swtpm.attester).quote(bytes(100))
     assert loaded(swtpm.path) == b""
 
@@ -149,7 +149,7 @@ def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
     if changes < client.QUOTES_MAX:
         assert tier(device_of(swtpm.attester).quote(NONCE)) == 1
     else:
-        with pytest.raises(ConfigError, match="changed during each of 5 quotes"):
+        with pytest.raises(ConfigError, match="changed during all 5 attempts"):
             device_of(swtpm.attester).quote(NONCE)
 
 
@@ -157,7 +157,7 @@ def test_a_password_of_the_hierarchy_is_named():
     with software_tpm(None) as running:
         with connected(running.path) as tpm:
             tpm.call(0x129, [client.ENDORSEMENT], sized(b"password"), PASSWORD)
-        with pytest.raises(ConfigError, match="Remove the password"):
+        with pytest.raises(ConfigError, match="Clear the endorsement hierarchy's password"):
             device_of(running.attester).identity()
 
 
@@ -187,12 +187,12 @@ def answer(code, body=b""):
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        ([None], "no answer in time"),
-        ([answer(0)[:7]], "not that of a TPM 2.0"),
-        ([b"HTTP/1.1 400 Bad Request\r\n", None], "not that of a TPM 2.0"),
-        ([answer(0, b"\0\x20")], "cut short"),
+        ([None], "timed out"),
+        ([answer(0)[:7]], "not a valid TPM 2.0"),
+        ([b"HTTP/1.1 400 Bad Request\r\n", None], "not a valid TPM 2.0"),
+        ([answer(0, b"\0\x20")], "truncated"),
         ([answer(0x922), answer(0x100)], "startup-clear"),
-        ([answer(0x922)] * 1000, "code 0x922|no answer in time"),
+        ([answer(0x922)] * 1000, "code 0x922|timed out"),
     ],
 )
 def test_a_bad_answer_is_explained(monkeypatch, answers, said):
@@ -204,14 +204,14 @@ def test_a_bad_answer_is_explained(monkeypatch, answers, said):
 def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
     monkeypatch.setattr(client, "PATIENCE_S", 0.05)
     with answering([None]) as path, connected(path) as tpm:
-        for message in ("in time", "an earlier command"):
+        for message in ("timed out", "an earlier command"):
             with pytest.raises(OSError, match=message):
                 tpm.registers()
 
 
 def test_a_tpm_without_the_bank_is_explained():
     with answering([answer(0, bytes(18))] * 2) as path, connected(path) as tpm:  # noqa: SIM117
-        with pytest.raises(ConfigError, match="no SHA-256 registers"):
+        with pytest.raises(ConfigError, match="no SHA-256 PCR bank"):
             tpm.registers()
 
 

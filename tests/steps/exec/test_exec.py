@@ -49,7 +49,7 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     command = [sys.executable, str(bench.work)]
     assert form.sources == SourcesForm(lists := reviewed_source(bench.intent, command), {"released": [0, 1]})
     assert (list(lists[1]), lists == reviewed_source(bench.intent, [*command, "-x"])) == (["work.py"], False)
-    assert "does not name" in unreviewable(["python", str(bench.patients)], bench.folder, lists)
+    assert "does not list" in unreviewable(["python", str(bench.patients)], bench.folder, lists)
     (made,) = node.actuations
     digest = hashlib.sha256(PATIENTS.encode()).hexdigest()
     assert (made.digest, made.rows, made.columns, made.media_type) == (digest, 3, COLUMNS, "text/csv")
@@ -74,7 +74,7 @@ def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Be
     done = bench.run()
     assert (seen, marker.exists()) == ([False], True)
     assert done.status == 1
-    assert "released: not made" in done.errors
+    assert "released: not written" in done.errors
 
 
 def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
@@ -177,9 +177,9 @@ def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: Benc
     node.otherwise = refused
     done = bench.run()
     assert done.status == 1
-    assert "not started: refuse" in done.errors
+    assert "not started. Outcome: refuse" in done.errors
     assert "the purpose is not allowed" in done.errors
-    assert "vote of clinic-south.example: refuse" in done.errors
+    assert "vote from clinic-south.example: refuse" in done.errors
     assert node.said("/v1/starts", object) == []
 
 
@@ -195,7 +195,7 @@ def test_another_organizations_asset_is_refused_before_anything_runs(
     done = bench.run("--json")
     assert (done.status, done.json["status"], done.json["outcome"]) == (1, None, "refuse")
     assert [cause["code"] for cause in done.json["causes"]] == ["not_the_writer"]
-    assert "other.example/summary is another organization's asset" in bench.run().errors
+    assert "other.example/summary belongs to another organization" in bench.run().errors
     assert (node.calls, bench.released.exists()) == ([], False)
 
 
@@ -224,7 +224,7 @@ def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: Bench) -> None:
     node.decisions["release"] = [deferred, deferred, execute]
     done = bench.run("--wait", 60)
     assert done.status == 0, done.errors
-    assert "waits for an approval by health/dpo" in done.errors
+    assert "is waiting for an approval by health/dpo" in done.errors
 
 
 def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, bench: Bench) -> None:
@@ -250,9 +250,9 @@ def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Benc
     bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     node.otherwise = lambda form: replace(execute(form), votes={MEMBER: "execute"})
     said = bench.run().errors
-    assert "not started: refuse, by this machine (intent " in said
-    assert "; the members permit it, and that is not used" in said
-    assert f"vote of {MEMBER}: execute" in said
+    assert "was not started. The members permitted it, but this machine refused it" in said
+    assert "so the permit was not used (intent " in said
+    assert f"vote from {MEMBER}: execute" in said
 
 
 def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Bench) -> None:
@@ -270,7 +270,7 @@ def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
     bench.work.write_text(WORK + "raise SystemExit(7)\n")
     done = bench.run()
     assert done.status == 7
-    assert "nothing is committed" in done.errors
+    assert "Nothing was committed" in done.errors
     assert (node.actuations, node.discards, bench.released.exists(), bench.left_over()) == ([], [], False, [])
 
 
@@ -399,7 +399,7 @@ def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> 
     assert measure_process(["sh", "-c", "false"], tmp_path, ["lib"]).digest != first.digest
     (tmp_path / "lib" / "a.R").write_text("2")
     assert measure_process(["sh", "-c", "true"], tmp_path, ["lib"]).digest != first.digest
-    with pytest.raises(ConfigError, match="nothing: there is no such file"):
+    with pytest.raises(ConfigError, match="nothing is listed in `code`, but there is no such file"):
         measure_process(["sh"], tmp_path, ["nothing"])
 
 
@@ -408,7 +408,7 @@ def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) ->
     """It may hold data: here more than any memory."""
     with (tmp_path / "data.bin").open("wb") as file:
         file.truncate(2**42)
-    with pytest.raises(ConfigError, match=r"data\.bin: name the files that are code"):
+    with pytest.raises(ConfigError, match=r"data\.bin\)\. List only source files"):
         measure_process(["sh"], tmp_path, ["."])
 
 
@@ -447,18 +447,30 @@ def test_no_dagster_is_imported() -> None:
     [
         ("step =", "stepp =", "stepp"),
         ('asset = "released"', "asset = 7", "outputs.released.asset"),
-        ('asset = "released"', 'asset = "released/"', "outputs.released.asset: 'released/' is not the name"),
-        ('asset = "released"', 'asset = "/released"', "outputs.released.asset: '/released' is not the name"),
-        ('asset = "released"', f'asset = "spiffe://{MEMBER}/released"', "is not the name of an asset"),
-        ('asset = "released"', f'asset = "{MEMBER.title()}/released"', "is not the name of an asset"),
-        ('asset = "released"', 'asset = "Released"', "'Released' is another asset"),
-        ('asset = "patients"', 'asset = "patients/"', "inputs.patients.asset: 'patients/' is not the name"),
-        ('asset = "patients"', 'asset = "PATIENTS"', "'PATIENTS' is another asset"),
+        (
+            'asset = "released"',
+            'asset = "released/"',
+            "outputs.released.asset: Invalid asset name 'released/'",
+        ),
+        (
+            'asset = "released"',
+            'asset = "/released"',
+            "outputs.released.asset: Invalid asset name '/released'",
+        ),
+        ('asset = "released"', f'asset = "spiffe://{MEMBER}/released"', "Invalid asset name"),
+        ('asset = "released"', f'asset = "{MEMBER.title()}/released"', "Invalid asset name"),
+        ('asset = "released"', 'asset = "Released"', "'Released' differs from a governed asset's name"),
+        (
+            'asset = "patients"',
+            'asset = "patients/"',
+            "inputs.patients.asset: Invalid asset name 'patients/'",
+        ),
+        ('asset = "patients"', 'asset = "PATIENTS"', "'PATIENTS' differs from a governed asset's name"),
         ("[outputs.released]", "[outputs.Released]", "environment variable"),
         ("[outputs.released]", '[outputs."a=b"]', "environment variable"),
-        ('"own/released.csv"', '"own/\\u0000"', "no name of a file"),
-        ('"own/released.csv"', '"own/.."', "no name of a file"),
-        ('"own/released.csv"', f'"{"x" * 300}"', "longer than"),
+        ('"own/released.csv"', '"own/\\u0000"', "invalid file name"),
+        ('"own/released.csv"', '"own/.."', "invalid file name"),
+        ('"own/released.csv"', f'"{"x" * 300}"', "file name exceeds"),
         ('format = "csv"', 'format = "xml"', "format"),
         ('format = "csv"', 'format = "file"', "media_type"),
         ('purpose = "survival_study"', 'home = "/"', "command line"),
@@ -488,9 +500,9 @@ def test_what_is_wrong_in_an_intent_file_is_named(
         ("lib/../own/released.csv", "another output"),
         ("link/released.csv", "another output"),
         ("own/released.csv.comity", "another output"),
-        ("own/patients.csv", "another asset is read"),
-        ("lib/../own/patients.csv.comity", "another asset is read"),
-        ("own/made_before.csv.comity", ".comity is the ending"),
+        ("own/patients.csv", "this file is also used as the input"),
+        ("lib/../own/patients.csv.comity", "this file is also used as the input"),
+        ("own/made_before.csv.comity", "the .comity extension is reserved"),
     ],
 )
 def test_no_output_takes_the_place_of_another_file(

@@ -51,11 +51,14 @@ def test_a_file_is_the_asset_that_its_records_name(tmp_path: Path, file: Path, k
     for asset in (OWN, MADE.asset):
         check(tmp_path, asset, kind=kind)
     for asset, partition in (("biling", PART), (f"other.example/{OWN}", PART), (OWN, "another")):
-        with pytest.raises(ConfigError, match=rf"{kind}\.x\.file: this file is .*{MADE.asset}, according"):
+        with pytest.raises(
+            ConfigError,
+            match=rf"{kind}\.x\.file: According to its sidecar .*this file contains .*{MADE.asset}",
+        ):
             check(tmp_path, asset, kind=kind, partition=partition)
     # The file is a partner's: an own asset of the same name is another one.
     check(tmp_path, MADE.asset, kind=kind, member="reader.example")
-    with pytest.raises(ConfigError, match=f"this file is .*{MADE.asset}"):
+    with pytest.raises(ConfigError, match=f"this file contains .*{MADE.asset}"):
         check(tmp_path, OWN, kind=kind, member="reader.example")
 
 
@@ -67,13 +70,13 @@ def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
     sidecar_of(file).rename(sidecar_of(before))
     check(tmp_path, "biling")
     before.write_text("a\n0\n")
-    with pytest.raises(ConfigError, match=f"this file is .*{MADE.asset}"):
+    with pytest.raises(ConfigError, match=f"this file contains .*{MADE.asset}"):
         check(tmp_path, "biling")
 
 
 def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: Path, file: Path) -> None:
     sidecar_of(file).write_bytes(sidecar(1)[:-9])
-    with pytest.raises(ConfigError, match=r"x\.csv\.comity cannot be read"):
+    with pytest.raises(ConfigError, match=r"Cannot read .*x\.csv\.comity"):
         check(tmp_path, "biling")
     # The node refuses the input, with its own reason.
     check(tmp_path, OWN)
@@ -82,5 +85,5 @@ def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: P
 def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
     answer = ReadAnswer(admitted=False, causes=[TermForm("content_changed", message="the bytes differ")])
     (own,), (partners,) = why_refused(answer, partners=False), why_refused(answer, partners=True)
-    assert own.message == "the bytes differ; materialize the asset again, or restore the recorded data"
+    assert own.message == "the bytes differ. Materialize the asset again, or restore the recorded data."
     assert partners.message == "the bytes differ"

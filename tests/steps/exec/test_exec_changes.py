@@ -25,7 +25,7 @@ def only_time_is_listed(form: StepForm) -> StepAnswer:
 def test_a_column_that_the_policy_does_not_list_is_named(node: FakeNode, bench: Bench) -> None:
     node.otherwise = only_time_is_listed
     done = bench.run()
-    assert "the column 'sex' is left out: not listed in `columns` of released in the policy" in done.errors
+    assert "dropped column 'sex' (not listed in `columns` in the policy entry for released)" in done.errors
     assert (done.status, bench.released.read_text()) == (0, "time\n1\n2\n3\n")
 
 
@@ -35,8 +35,8 @@ def test_the_report_has_the_columns_and_rows_that_comity_left_out(node: FakeNode
     assert differences("ExecReport", report) == []
     made = report["outputs"]["released"]
     assert (made["columns_withheld"], made["rows_withheld"]) == (["sex"], 1)
-    assert "`comity why released` names the rule" in made["changes"][0]
-    assert made["changes"][1:] == ["1 row is left out: the permit asks for min_group_rows of 'sex'"]
+    assert "To see the rule, run `comity why released`" in made["changes"][0]
+    assert made["changes"][1:] == ["filtered out 1 row, because the permit requires min_group_rows on 'sex'"]
 
 
 @pytest.mark.parametrize("setting", ["", 'beyond_permit = "discard"'])
@@ -63,4 +63,4 @@ def test_a_recording_whose_answer_is_lost_is_asked_for_again(
     monkeypatch.setattr(FakeNode, "_actuate", ends)
     done = bench.run("--wait", 40)
     assert (done.status, bench.released.exists()) == (0, True), done.errors
-    assert "the result waits 60 s at most" in done.errors
+    assert "Waiting up to 60 s for the node, to record the step's result" in done.errors

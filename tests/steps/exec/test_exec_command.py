@@ -99,7 +99,7 @@ def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench, end: 
     end.write_text("now\n")
     made = done.json["outputs"]["released"]
     assert (done.status, made["became"], made["causes"][0]["code"]) == (1, "discarded", "file_unusable")
-    assert "outlast it; have the command wait for them" in made["causes"][0]["message"]
+    assert "still running. Make the command wait for them" in made["causes"][0]["message"]
     assert (len(node.discards), bench.released.exists()) == (1, False)
 
 

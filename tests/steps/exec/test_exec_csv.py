@@ -35,8 +35,8 @@ def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNo
     )
     done = bench.run()
     assert done.status == 1
-    assert "line 2, column 1 ('time'): the sign in the number may be the decimal sign" in done.errors
-    assert "Settings belong below [outputs.asked] in the intent file" in done.errors
+    assert "line 2, column 1 ('time') of the CSV file is ambiguous" in done.errors
+    assert "Specify these settings under [outputs.asked] in the intent file" in done.errors
     for name in ("known", "set"):
         assert (bench.own / f"{name}.csv").read_text(encoding="utf-8") == "time,site\n1.5,Zoë\n"
     assert [(made.rows, made.columns) for made in node.actuations] == [(1, ["time", "site"])] * 2
@@ -47,9 +47,9 @@ def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNo
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ('separator = ";;"', 'one character, such as ";"'),
-        ('decimal = "x"', 'decimal is "," or "."'),
-        ("header = -1", "the number of a line"),
+        ('separator = ";;"', 'a single character, such as ";"'),
+        ('decimal = "x"', 'decimal must be "," or "."'),
+        ("header = -1", "a line number"),
         ('encoding = "windows"', "such as"),
         ('encoding = "base64"', 'such as "cp1252"'),
         ("units = 1", "true or false"),

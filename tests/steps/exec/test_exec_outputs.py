@@ -129,7 +129,7 @@ def test_nothing_is_begun_where_a_folder_lies_in_the_place_of_a_file(
     (bench.own / name).mkdir(parents=True)
     done = bench.run("--json")
     assert done.status == 2
-    assert f"{name} is a folder" in done.json["error"]["message"]
+    assert f"{name}, because a directory with that name exists" in done.json["error"]["message"]
     assert node.calls == []
 
 
@@ -146,7 +146,7 @@ def test_no_pipe_and_no_link_to_one_is_replaced_by_a_file(
     before = second.lstat().st_ino
     done = bench.run("--json")
     assert (done.status, node.calls) == (2, [])
-    assert "second.csv is a device or a pipe" in done.json["error"]["message"]
+    assert "second.csv is a device or pipe" in done.json["error"]["message"]
     assert second.lstat().st_ino == before
 
 
@@ -183,7 +183,7 @@ def test_a_command_that_wrote_nothing_is_told_where_it_was_expected(
     node.otherwise = decide
     done = bench.run(command=("true",))
     assert done.status == 1
-    assert "the command wrote no " in done.errors
+    assert "The command did not write " in done.errors
     assert "to the path in the environment variable COMITY_OUTPUT_RELEASED" in done.errors
-    assert f"put in place as {bench.released}" in done.errors
+    assert f"moves the file to {bench.released}" in done.errors
     assert "file_missing" not in done.errors

@@ -147,7 +147,7 @@ async def test_what_cannot_be_done_in_a_way_is_done_in_another_or_says_so(place:
         assert became(await here.run("a", "tried", more=BYTES)) == ("dry_run", "taken_away")
         done = await here.run("a", "sampled", more=BYTES)
         assert (done.status, done.json["error"]["code"]) == (1, "way_not_possible")
-        assert "served by `staged`" in done.json["error"]["hint"]
+        assert "a purpose that allows `staged`" in done.json["error"]["hint"]
         # What sends a message sends it in a dry run, too.
         sends = f"{CSV}\nexternal_effect = true"
         assert became(await here.run("b", "tried", more=sends)) == ("staged", "promoted")

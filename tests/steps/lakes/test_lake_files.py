@@ -58,7 +58,7 @@ def prune(node, stored, status=0):
 
 
 def refusal(node, stored):
-    with pytest.raises(comity.WriteRefused, match="the current files of") as refused:
+    with pytest.raises(comity.WriteRefused, match="The current files of") as refused:
         write(node, stored, None)
     assert MARKER not in str(refused.value)
     return str(refused.value)
@@ -98,11 +98,11 @@ def test_a_dropped_column_needs_its_pseudonyms_and_may_have_no_fields(node, tabl
     stored = table_in("own/several")
     stored.create(visits(10, 20).drop_columns("born"), MAPPING)
     stored.alter("email", anew=True)
-    assert "that the permit replaces" in refusal(node, stored)
+    assert "that have not been replaced" in refusal(node, stored)
     stored = table_in("classed")
     stored.create(pa.table({"id": [1], "person": [{"email": MARKER}]}), MAPPING)
     stored.alter("person")
-    assert "fields of its own" in refusal(node, stored)
+    assert "contains nested fields" in refusal(node, stored)
 
 
 @pytest.mark.parametrize(("rules", "why"), [("withheld", "'email'"), ("own/flagged", "without_flagged")])
@@ -123,7 +123,7 @@ def test_rows_that_are_only_marked_as_deleted_count(node, table_in, rules, why):
 def test_an_overwrite_by_a_deletion_vector_gets_no_record(node, table_in):
     stored = table_in("withheld")
     stored.create(visits(1), VECTORS)
-    with pytest.raises(comity.WriteRefused, match="behind a deletion vector"):
+    with pytest.raises(comity.WriteRefused, match="hidden by a deletion vector"):
         write(
             node,
             stored,
@@ -182,7 +182,7 @@ def test_a_pinned_version_is_read_as_pinned_or_refused(node, table_in):
     stored.write(visits(2))
     assert read(node, pinned) == [1]
     write(node, stored, visits(3))
-    with pytest.raises(comity.ReadRefused, match="pins an earlier version"):
+    with pytest.raises(comity.ReadRefused, match="pinned to an earlier version"):
         read(node, pinned)
 
 
@@ -190,7 +190,9 @@ def test_a_partition_without_any_new_row_gets_no_record(node, table_in):
     stored = table_in("withheld")
     options = {"partition_column": "ward", "save": partial(stored.write, partition_by="ward")}
     for key, rows in (("B", visits(1)), ("A", visits(2, ward="C"))):
-        with pytest.raises(comity.WriteRefused, match="rows of no partition of this run, by 'ward': 1"):
+        with pytest.raises(
+            comity.WriteRefused, match="1 row outside this run's partitions, based on the values of 'ward'"
+        ):
             write(node, stored, rows, partition=key, **options)
     assert write(node, stored, visits(), partition="B", **options).rows == 0
 
@@ -321,9 +323,9 @@ def test_nothing_goes_if_the_table_differs_from_its_record_or_changes_meanwhile(
     is_delta = stored.format == "delta"
     history = DeltaHistory(str(stored.path)) if is_delta else IcebergHistory("clinic", f"lake.{stored.name}")
     stored.write(stored.table(), "overwrite")
-    with pytest.raises(comity.ConfigError, match="has changed meanwhile"):
+    with pytest.raises(comity.ConfigError, match="changed while the command was running"):
         history.remove(print)
-    assert "not the recorded version" in node.says(*words(stored), "--yes", status=1)
+    assert "does not match the recorded version" in node.says(*words(stored), "--yes", status=1)
     assert len(stored.files()) == 2
 
 
@@ -350,8 +352,8 @@ def test_wrong_names_are_explained(node, table_in):
     assert "NAMESPACE.TABLE" in node.says(*words(stored), status=2)
     assert not stored.path.exists()
     assert ".pyiceberg.yaml" in node.says(*words(stored), "--catalog", "other", status=2)
-    assert "no policy permits it" in node.says(*words(stored), "--asset", "unknown", status=2)
-    assert "needs --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
+    assert "not permitted by any policy" in node.says(*words(stored), "--asset", "unknown", status=2)
+    assert "requires --asset" in node.says("node", "prune", "--snapshots", "lake", status=2)
 
 
 def test_a_delta_table_of_spark_keeps_the_year_9999(tmp_path):

@@ -64,20 +64,22 @@ def test_the_key_of_a_period_or_a_time_finds_its_rows(node, table_in, value, key
 
 def test_a_key_or_rows_that_do_not_fit_are_refused_before_the_write(node, table_in):
     stored = partitioned(table_in("classed"), seen(LOCAL), "seen")
-    with pytest.raises(comity.WriteRefused, match="the key 'week 3' does not fit the column 'seen'"):
+    with pytest.raises(comity.WriteRefused, match="key 'week 3' is not compatible with column 'seen'"):
         write(node, stored, None, partition="week 3", partition_column="seen")
     for rows in (seen(LOCAL), seen(LOCAL).to_pandas()):
         with pytest.raises(
-            comity.WriteRefused, match=r"no partition of this run, by 'seen': 1\. Nothing was"
+            comity.WriteRefused, match=r"1 row outside this run's partitions, .* 'seen'\. Nothing was"
         ):
             write(node, stored, rows, partition="2024-01-22", partition_column="seen")
     if stored.format == "iceberg":
-        with pytest.raises(comity.WriteRefused, match="'day' tells partitions apart, and the table lacks it"):
+        with pytest.raises(comity.WriteRefused, match="partition column 'day' is missing from the table"):
             write(node, stored, None, partition="2024-01-21", partition_column="day")
     assert not stored.files()
 
 
-@pytest.mark.parametrize(("key", "why"), [("2", "no partition of this run"), ("north", "does not fit")])
+@pytest.mark.parametrize(
+    ("key", "why"), [("2", "outside this run's partitions"), ("north", "is not compatible")]
+)
 def test_the_first_write_is_checked_too(node, table_in, key, why):
     stored = table_in("classed")
     with pytest.raises(comity.WriteRefused, match=why):
@@ -96,7 +98,7 @@ def test_a_partition_that_cuts_a_group_is_refused_before_the_write(node, table_i
     assert not stored.files()
     rows = visits(1, 2, 3).set_column(0, "id", pa.array([1, 1, 2]))
     if rules == "own/persons":
-        with pytest.raises(comity.WriteRefused, match="nobody can tell"):
+        with pytest.raises(comity.WriteRefused, match="cannot check whether the existing rows"):
             write(node, stored, rows, **options)
         assert not stored.files()
         return
@@ -119,7 +121,7 @@ def test_a_write_to_a_branch_gets_no_record(node, table_in, method, options):
     stored.write(visits(1, 2))
     table = stored.load()
     table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "audit").commit()
-    with pytest.raises(comity.WriteRefused, match="which has no new file"):
+    with pytest.raises(comity.WriteRefused, match="The table has no new files"):
         write(node, stored, visits(3, 4, 5), save=partial(getattr(table, method), branch="audit"), **options)
 
 
@@ -127,7 +129,7 @@ def test_an_append_that_goes_elsewhere_gets_no_record(node, table_in):
     stored, other = table_in("own/plain"), table_in("own/plain")
     write(node, stored, visits(1))
     assert write(node, stored, visits(1), save=lambda _: None, merge_on=["id"]).rows == 1
-    with pytest.raises(comity.WriteRefused, match="which has no new file"):
+    with pytest.raises(comity.WriteRefused, match="The table has no new files"):
         write(node, stored, visits(2), save=other.write)
     assert write(node, stored, visits(2)).rows == 2
 
@@ -160,10 +162,10 @@ def test_a_load_that_imports_the_library_is_called_before_the_write(node, table_
     program.parent.mkdir()
     program.write_text(LATE_IMPORT)
     stored.write(pa.table({"id": [1]}))
-    assert "which has no new file" in run(stored.asset, tmp_path / "elsewhere")
+    assert "The table has no new files" in run(stored.asset, tmp_path / "elsewhere")
     assert run(stored.asset, stored.path) == ""
     stored.compact()
-    assert "which has no new file" in run(stored.asset, tmp_path / "elsewhere")
+    assert "The table has no new files" in run(stored.asset, tmp_path / "elsewhere")
     # The last record of this asset is about another kind of store.
     node.make(moved := asset_in("own/plain"))
-    assert "import deltalake or pyiceberg before the step" in run(moved, tmp_path / "elsewhere")
+    assert "Import deltalake or pyiceberg before the step" in run(moved, tmp_path / "elsewhere")

@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -41,7 +42,7 @@ PIECES = (
     "\\",
     "x://",
 )
-ALL_CLEAR = "found no withheld data"
+ALL_CLEAR = "No withheld data was found in those files."
 
 
 @pytest.fixture(scope="module")
@@ -132,7 +133,7 @@ def test_nothing_goes_if_the_listing_spells_a_current_file_differently(node, sto
                 ),
             )
         answer = prune(node, stored, 2)
-    assert "the listing spells differently" in answer
+    assert "under a different name in the directory listing" in answer
     assert ("paris" in answer, contents(stored.path)) == (False, before)
 
 
@@ -141,7 +142,7 @@ def test_a_table_that_has_lost_a_current_file_is_reported(node, stored):
     write(node, stored, visits(2))
     stored.files()[0].unlink()
     before = contents(stored.path)
-    assert "has lost current files" in prune(node, stored, 2)
+    assert "are missing:" in prune(node, stored, 2)
     assert contents(stored.path) == before
 
 
@@ -151,7 +152,7 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
     stored.write(visits())
     stored.load().transaction().set_properties({setting: f"file://{tmp_path}/other"}).commit_transaction()
     stored.write(visits(1))
-    assert "lie outside of its folder" in prune(node, stored, 2)
+    assert "are outside its directory" in prune(node, stored, 2)
 
     stored.load().transaction().remove_properties(setting).commit_transaction()
     stored.write(blank(2), "overwrite")
@@ -166,7 +167,7 @@ def test_files_outside_of_the_folder_get_no_all_clear(node, stored, tmp_path, se
 
     if setting == "write.data.path":
         stored.load().transaction().set_properties({setting: f"{tmp_path}/other"}).commit_transaction()
-        assert "Not searched: the folder" in prune(node, stored, 1)
+        assert "Not scanned: the directory" in prune(node, stored, 1)
 
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
@@ -213,7 +214,10 @@ def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypa
         set_versioning(server, "lake")
         stored.write(blank(3, ward="a b%/ö"), "overwrite")
         answer = prune(node, stored, 1)
-        assert (ALL_CLEAR in answer, "Not searched: earlier object versions" in answer) == (False, True)
+        assert (
+            ALL_CLEAR in answer,
+            bool(re.search(r"Not scanned: \d+ noncurrent object version", answer)),
+        ) == (False, True)
         for version in client(server).call_s3("list_object_versions", Bucket="lake")["Versions"]:
             if not version["IsLatest"]:
                 named = {name: version[name] for name in ("Key", "VersionId")}
@@ -221,7 +225,7 @@ def test_earlier_object_versions_get_no_all_clear(node, form, tmp_path, monkeypa
         assert (ALL_CLEAR in prune(node, stored), stored.column("id")) == (True, [3])
 
         monkeypatch.setitem(sys.modules, "s3fs", None)
-        assert "Not searched: any earlier object versions" in prune(node, stored, 1)
+        assert "Not scanned: any noncurrent object versions" in prune(node, stored, 1)
 
 
 @pytest.mark.parametrize("stored", ["delta"], indirect=True)
@@ -231,5 +235,5 @@ def test_an_older_deltalake_is_refused_before_anything_changes(node, stored, mon
         with pytest.raises(comity.WriteRefused, match=r"pip install 'deltalake>=1\.7'"):
             write(node, stored, None)
         stored.write(visits(1), "overwrite")
-    assert ("deltalake 1.6.6 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
+    assert ("but 1.6.6 is installed" in prune(node, stored, 2), len(stored.files())) == (True, 2)
     assert '"deltalake>=1.7,' in Path(__file__).parents[3].joinpath("pyproject.toml").read_text()

@@ -303,7 +303,7 @@ def test_addresses_as_names_of_columns_are_refused_without_a_value():
         SOME.pivot_table(columns="email", index="sex", values=values) for values in ("age", ["age", "year"])
     )
     for table in (*wide, pd.get_dummies(SOME[["email"]])):
-        with pytest.raises(UnwritableError, match="names of columns hold values of `email`") as refusal:
+        with pytest.raises(UnwritableError, match="column names are values from `email`") as refusal:
             compared(table)
         assert "@" not in str(refusal.value)
     assert not compared(pd.get_dummies(SOME.diagnosis))

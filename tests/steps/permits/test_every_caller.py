@@ -267,7 +267,7 @@ def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
 def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"id": ["a"]}, permit("id", BY_WARD)), tmp_path)
     assert found.pop("dbt") == ["id"]
-    assert all("nobody can" in str(each) for each in found.values())
+    assert all("Comity cannot" in str(each) for each in found.values())
 
 
 @pytest.mark.slow
@@ -278,7 +278,7 @@ def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, t
     found = results(CHECKING, "", (table, permitted), tmp_path)
     assert found.pop("dbt") == columns.split()
     assert all(isinstance(each, UnwritableError) for each in found.values())
-    assert "'patient' is withheld or replaced" in str(found["own store"])
+    assert "'patient' is withheld or masked" in str(found["own store"])
     with duckdb.connect() as connection, pytest.raises(UnwritableError, match="materialized='table'"):
         narrow(Adapted("duckdb", connection).model("select 1", materialized="view"), permit("", by_persons()))
 
@@ -287,7 +287,7 @@ def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
     made, rows = pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}), permit("ward", by_persons())
     assert permitted_part(made, rows, [by_persons()]).num_rows == 2
     for permitted, met in ((rows, [BY_WARD]), (permit("ward", by_persons(), FLAG), [by_persons()])):
-        with pytest.raises(UnwritableError, match="counts the persons of each group by 'patient'"):
+        with pytest.raises(UnwritableError, match="counts the people in each group by 'patient'"):
             permitted_part(made, permitted, met)
 
 

@@ -156,25 +156,25 @@ REFUSED = {
         f"SELECT {item} FROM visits GROUP BY ALL": advice
         for item, advice in {
             "max(age)": "quantile_cont",
-            "*": "no rows",
-            "ward": "add an aggregate",
-            "sum(days * 2)": "bare column",
-            "sum(days, 2)": "bare column",
+            "*": "do not return individual rows",
+            "ward": "Add an aggregate",
+            "sum(days * 2)": "single plain column",
+            "sum(days, 2)": "single plain column",
             "count(*) FILTER (WHERE died)": "WHERE, or group",
-            "patient, count(*)": "identifies a person",
-            "avg(dyas)": "did you mean days",
+            "patient, count(*)": "identifies individuals",
+            "avg(dyas)": "Did you mean days",
             "count(DISTINCT ward)": "count(DISTINCT patient)",
-            "sum(DISTINCT days)": "distinct values",
+            "sum(DISTINCT days)": "Distinct values",
             "avg(died)": "not a measure",
-            "median(days)": "needs bins",
-            "quantile_cont(age, 1)": "below 1",
-            "ward, avg(count(*)) OVER ()": "only the sum of a count",
-            "ward, sum(count(DISTINCT patient)) OVER ()": "distinct persons have no total",
-            "ward, sum(count(*)) OVER (PARTITION BY sex)": "only groups of the question",
+            "median(days)": "requires bins",
+            "quantile_cont(age, 1)": "between 0 and 1",
+            "ward, avg(count(*)) OVER ()": "only with the sum of a count",
+            "ward, sum(count(DISTINCT patient)) OVER ()": "Distinct counts of people cannot be totaled",
+            "ward, sum(count(*)) OVER (PARTITION BY sex)": "only the query's grouping keys",
             "ward, sum(count(*)) OVER (ORDER BY ward)": "running totals",
-            "ward, rank() OVER ()": "from the result",
-            "histogram(age), count(*)": "separately",
-            "histogram(days)": "needs bins",
+            "ward, rank() OVER ()": "from the query result",
+            "histogram(age), count(*)": "separate query",
+            "histogram(days)": "requires bins",
             **{
                 f"{group}, count(*)": "is a measure"
                 for group in (
@@ -203,44 +203,44 @@ REFUSED = {
             "DISTINCT ward, count(*)": "GROUP BY ALL",
             "getenv('HOME'), count(*)": "the function",
             "other.ward": "no table",
-            "sum(days ORDER BY age)": "within brackets",
-            "CASE WHEN died THEN 1 ELSE 'x' END, count(*)": "one type",
-            "ward, sqrt(ward), count(*)": "cannot be computed",
+            "sum(days ORDER BY age)": "inside parentheses",
+            "CASE WHEN died THEN 1 ELSE 'x' END, count(*)": "same type",
+            "ward, sqrt(ward), count(*)": "Cannot evaluate an expression",
         }.items()
     },
     **{
         f"SELECT count(*) FROM visits{rest}": advice
         for rest, advice in {
-            "s": "did you mean visits",
-            " JOIN b USING (x)": "one table",
-            ", b": "one table",
-            "; DROP TABLE visits": "one SELECT",
+            "s": "Did you mean visits",
+            " JOIN b USING (x)": "single table",
+            ", b": "single table",
+            "; DROP TABLE visits": "single SELECT",
             " WHERE died OR age > 3": "group by both",
             " WHERE NOT (died AND age > 3)": "one key",
             " WHERE days > 3": "is a measure",
-            " WHERE sex = 'Female'": "did you mean female",
+            " WHERE sex = 'Female'": "Did you mean female",
             ' WHERE sex = "male"': "single quotes",
             " WHERE ward = 1": "single quotes",
             " WHERE age = NULL": "IS NULL",
-            " WHERE date = '2024-02-30'": "a day",
-            " WHERE age IN (SELECT 1)": "one SELECT",
-            " WHERE age + 1 > 2": "do not compute",
+            " WHERE date = '2024-02-30'": "a date such as",
+            " WHERE age IN (SELECT 1)": "single SELECT",
+            " WHERE age + 1 > 2": "do not support this expression",
             " WHERE patient = 1": "identifies",
             " WHERE count(*) > 1": "HAVING",
-            " WHERE ward = 'a": "close each",
+            " WHERE ward = 'a": "unterminated quote",
             " GROUP BY ROLLUP (ward)": "totals",
-            " GROUP BY ward HAVING sum(count(*)) OVER () > 1": "cannot follow HAVING",
-            " ORDER BY 2": "no item 2",
-            " LIMIT -1": "whole number",
-            " v(a, b)": "form of SQL",
+            " GROUP BY ward HAVING sum(count(*)) OVER () > 1": "cannot be combined with HAVING",
+            " ORDER BY 2": "Position 2 is not in the SELECT list",
+            " LIMIT -1": "require an integer",
+            " v(a, b)": "this SQL construct",
         }.items()
     },
     "DESCRIBE visits": "DESCRIBE SELECT",
-    "DESCRIBE SELECT patient FROM visits": "identifies a person",
-    "DESCRIBE SELECT sex FROM visits GROUP BY sex": "beside its group",
+    "DESCRIBE SELECT patient FROM visits": "identifies individuals",
+    "DESCRIBE SELECT sex FROM visits GROUP BY sex": "in addition to its grouping key",
     "DESCRIBE SELECT * FROM visits GROUP BY days": "is a measure",
     **{
-        f"DESCRIBE SELECT {rest}": "bare columns"
+        f"DESCRIBE SELECT {rest}": "plain column names"
         for rest in (
             *("avg(age) FROM visits", "*, age FROM visits", "age AS a FROM visits", "* FROM visits LIMIT 1"),
             *("* FROM visits GROUP BY sex, ward", "* FROM visits GROUP BY ALL"),
@@ -260,7 +260,7 @@ def test_a_refusal_says_what_to_write(sql):
     "test", ["age IS NULL = died", "died = NOT died IS TRUE", "NOT age IN (1) + 1", "1 = 2 > 3"]
 )
 def test_operators_that_parsers_group_differently_need_brackets(test):
-    with pytest.raises(QuestionError, match="put brackets"):
+    with pytest.raises(QuestionError, match="Put parentheses"):
         compiled(f"SELECT ward, count(*) FROM visits GROUP BY ALL HAVING {test}")
 
 

@@ -206,6 +206,6 @@ def test_offer_warns_about_rare_values_and_related_columns(site):
     table = make_trial().assign(stroke=[1] * 2 + [0] * 118, diagnosis=[*"aabbccdd", *"e" * 112])
     offer(site, table, Column("stroke", "integer", key=True), Column("diagnosis", "text", key=True))
     rare, related = describe_risks(site.table, 5, ["n"])
-    assert "in: stroke, diagnosis." in rare
+    assert "people: stroke, diagnosis." in rare
     assert "related: before, after, change." in related
     assert not list(describe_risks(site.table, 5, ["n", "stroke", "diagnosis", "change"]))

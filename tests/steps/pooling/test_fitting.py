@@ -46,13 +46,13 @@ def test_values_get_the_type_of_the_terms(kind: ColumnType, cells: Any, expected
 @pytest.mark.parametrize(
     ("kind", "cells", "words"),
     [
-        ("integer", [3.5], "whole numbers"),
+        ("integer", [3.5], "requires integers"),
         ("integer", ["1,234"], "numbers such as"),
-        ("integer", [[1]], "has the type list"),
+        ("integer", [[1]], "has type list"),
         ("decimal", ["1.234"], "at most 2 decimal places"),
         ("float", [float("inf")], "`--value a:inf=`"),
-        ("date", ["01/02/2024"], "with the day or with the month"),
-        ("date", ["2023-02-29"], "calendar"),
+        ("date", ["01/02/2024"], "day-first or month-first"),
+        ("date", ["2023-02-29"], "a date that does not exist"),
     ],
 )
 def test_a_misfit_is_explained(kind: ColumnType, cells: Any, words: str) -> None:
@@ -100,7 +100,7 @@ def test_codes_without_an_evident_order_are_mapped_by_their_meaning() -> None:
     assert pasted(advice([1, 2, 9])) == dict.fromkeys(["1", "2", "9"], "THEIRS")
     assert pasted(advice([1, 2, 9], **{"9": ""})) == {"1": "0", "2": "1"}
     assert "`--value a:2=THEIRS`" in advice([1, 2], **{"1": "0"})
-    assert "the terms want one of '0', '1'" in advice(["F", "M"])
+    assert "the table definition requires one of '0', '1'" in advice(["F", "M"])
 
 
 @pytest.mark.parametrize("encoding", ["", "cp1250"])
@@ -120,7 +120,7 @@ def test_a_file_of_another_program_is_refused_as_such(
     tmp_path: Path, beginning: bytes, kind: str, encoding: str
 ) -> None:
     (tmp_path / "t").write_bytes(beginning + b"\x81\x8d" * 50)
-    with pytest.raises(ConfigError, match=f": the file is {kind}.* the table as CSV$"):
+    with pytest.raises(ConfigError, match=rf": The file is {kind}.* the table as CSV\.$"):
         read_offered(tmp_path / "t", encoding)
 
 
@@ -142,4 +142,4 @@ def test_a_file_without_one_reading_is_refused(tmp_path: Path, data: bytes) -> N
     (tmp_path / "t.csv").write_bytes(data)
     with pytest.raises(ConfigError) as refusal:
         read_offered(tmp_path / "t.csv")
-    assert "set `" not in str(refusal.value)
+    assert "set `" not in str(refusal.value).lower()

@@ -83,7 +83,7 @@ def test_a_rare_code_is_not_listed_and_the_inviter_is_told(tmp_path: Path) -> No
     grades = [77 if row < 8 else row % 2 for row in ROWS]
     terms, notes = proposed(tmp_path, {"patient_id": PATIENTS, "grade": grades})
     assert [(column.key, column.values) for column in terms.columns[1:]] == [(True, ())]
-    assert "the codes of grade are not listed, and so not checked" in notes
+    assert "values for grade were not added to the table definition and will not be validated" in notes
     assert "77" not in notes + (tmp_path / "policy.toml").read_text(encoding="utf-8")
 
 

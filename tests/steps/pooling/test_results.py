@@ -53,7 +53,7 @@ def test_small_groups_and_missing_sites_make_ranges():
     assert partial.texts == (
         ("x", "at least 30", "at least 40", "2.5 (1 of 2)", "not computed", "1 of 2", "no"),
     )
-    assert "no answer of z" in partial.notes[0]
+    assert "No response was received from z" in partial.notes[0]
     each_row = msgspec.structs.replace(VISITS, person=None)
     assert pool_answers(each_row, answers(by_ward(items), *sites)).rows[0].cells[1].high == "48"
 
@@ -70,7 +70,9 @@ def test_one_sites_sum_is_not_divided_by_the_count_of_two():
         ("a", "x", "5", "50", "1 of 1", "yes"),
         ("b", "x", "withheld", "withheld", "0 of 1", "no"),
     )
-    assert "at b: together with an earlier question" in " ".join(result.notes)
+    assert "from b are withheld or shown as ranges, because combined with an earlier query" in " ".join(
+        result.notes
+    )
 
 
 def test_each_figure_has_its_own_sites_and_takes_no_name_of_the_question():

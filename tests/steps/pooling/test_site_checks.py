@@ -184,7 +184,7 @@ def test_an_answer_has_bounds(site: Site) -> None:
     with pytest.raises(QuestionError, match="bytes"):
         site.ask("count(*), count(x), sum(x)", "ward > 0", "ward", lost=True)
     assert site.draft("SELECT n, count(*) FROM t GROUP BY n").withheld[199:] == [
-        ("further groups", "further figures", "the list ends here")
+        ("other groups", "other aggregates", "list truncated")
     ]
 
 

@@ -71,7 +71,9 @@ def test_the_layout_of_a_paper_marks_partial_figures_and_tightens_ranges():
         ("ward=east, n (%)", "24 (54.5%)", "2 of 2", "36 (90.0%)", "2 of 2"),
         ("ward missing, n (%)", "0 (0.0%)", "2 of 2", "0 (0.0%)", "2 of 2"),
     ]
-    assert "at b: the table's total" in " ".join(result.notes)
+    assert "from b are withheld or shown as ranges, because subtracting the other groups" in " ".join(
+        result.notes
+    )
 
 
 def test_programs_get_a_row_for_each_figure_and_spreadsheets_the_layout(tmp_path):
@@ -183,19 +185,19 @@ def test_each_plan_of_the_compiler_is_read_back(person, items, group):
 )
 def test_a_plan_with_figures_that_the_table_would_hide_is_refused(change):
     plan = replace(QUESTION.plan, parts=change(QUESTION.plan.parts))
-    with pytest.raises(DecodeError, match="not that of a Table 1"):
+    with pytest.raises(DecodeError, match="not a valid Table 1 plan"):
         figure_table(VISITS, pool_answers(VISITS, {"a": Answer(plan, 5, (), parts=((),) * len(plan.parts))}))
 
 
 def test_counts_above_their_total_are_refused():
-    with pytest.raises(DecodeError, match="exceed their total"):
+    with pytest.raises(DecodeError, match="more than their total"):
         result_table(QUESTION, {"a": answer(({(): [41, 21]}, *PARTS[1:]))})
 
 
 def test_the_notes_name_each_data_cut():
     assert list(cut_notes({"b": 0, "a": 86_400})) == [
-        "Data cut: a on 1970-01-02. Later rows are left out.",
-        "No data cut at b: new rows count at once.",
+        "Data cut: a on 1970-01-02. Rows added later are excluded.",
+        "There is no data cut at b, so new rows are included immediately.",
     ]
 
 

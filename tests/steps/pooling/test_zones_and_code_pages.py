@@ -93,7 +93,7 @@ def test_no_exact_figure_leaves_after_a_zone_has_moved_rows(tmp_path: Path, firs
         assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
         site.offer(visits_by_month(), replace(TERMS, name=name), zone="Europe/Berlin")
         assert site.table.is_unrecognised
-        assert "Earlier answers counted days" in site.table.assumptions[1]
+        assert "Earlier responses used dates" in site.table.assumptions[1]
         assert site.ask("count(*)", by='month("at")') == ["20 to 25", "20 to 25", "25 to 30"]
         site.offer(visits_by_month(), TERMS, zone="Europe/London")
         assert site.ask("count(*)", by='month("at")') == ["21", "28", "20"]
@@ -111,8 +111,11 @@ def test_a_zone_can_be_corrected_until_an_answer_leaves(tmp_path: Path) -> None:
 def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -> None:
     text = "id;town;kg\n" + "".join(f"{n};{('Łódź', 'Kraków')[n % 2]};{60 + n},5\n" for n in range(20))
     (file := tmp_path / "t.csv").write_text(text, "cp1250")
-    assert "encoding cp1252. If it has another one, add --encoding" in assumed_encoding(read_offered(file))[0]
-    assert "assumed the encoding cp1252" in proposed_tables([str(file)], ["id"], "")[1][0]
+    assert (
+        "is cp1252. If it uses a different encoding, specify it with --encoding"
+        in assumed_encoding(read_offered(file))[0]
+    )
+    assert "assumed that it is cp1252" in proposed_tables([str(file)], ["id"], "")[1][0]
     for encoding in ("cp1250", "utf-8", "utf-16"):
         file.write_text(text, encoding)
         table = read_offered(file, "cp1250")
@@ -124,5 +127,5 @@ def test_an_assumed_code_page_is_said_and_another_can_be_named(tmp_path: Path) -
 @pytest.mark.parametrize("encoding", ["", "utf-8", "ascii"])
 def test_a_letter_of_another_code_page_names_the_option(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "t.csv").write_text("id,town\n1,Šaštín\n2,Piešťany\n", "cp1250")
-    with pytest.raises(ConfigError, match=r"line \d, column 2.*--encoding"):
+    with pytest.raises(ConfigError, match=r"Line \d, column 2.*--encoding"):
         read_offered(file, encoding)

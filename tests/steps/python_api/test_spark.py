@@ -62,9 +62,9 @@ def test_a_frame_is_saved_and_loaded_as_a_frame(node, source, tmp_path):
         assert {each[:2] for (each,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
             "p_"
         }
-        with pytest.raises(comity.WriteRefused, match="needs table=, or load= and save="):
+        with pytest.raises(comity.WriteRefused, match="specify table=, or load= and save="):
             block.write("own/other", source)
-        with pytest.raises(comity.ReadRefused, match="its rows stay in Spark"):
+        with pytest.raises(comity.ReadRefused, match="rows are in Spark"):
             block.read(asset.name)
 
 
@@ -84,7 +84,7 @@ def test_frames_replace_their_partitions_of_a_table_under_its_view(node, source,
 def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
     warehouse.run("create table {s}.export as select 1 as id")
     asset = comity.Asset("own/failing", table=warehouse.table("export"))
-    with pytest.raises(comity.WriteRefused, match="stays as it was"), step(node, outputs=[asset]) as block:
+    with pytest.raises(comity.WriteRefused, match="is unchanged"), step(node, outputs=[asset]) as block:
         block.write(asset.name, comity.Query("select cast(1 / (id - 1) as int) as id from range(3)"))
     assert warehouse.rows("export") == [(1,)]
     assert tables_in(warehouse) == ["export"]
@@ -137,7 +137,7 @@ def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("how", "said"), [("partitioned by (ward)", "partitioned in Spark"), ("location '{}'", "external")]
+    ("how", "said"), [("partitioned by (ward)", "partitioned Spark table"), ("location '{}'", "external")]
 )
 def test_a_table_that_cannot_be_replaced_in_one_step_is_refused(node, warehouse, tmp_path, how, said):
     warehouse.run("create table {s}.export (id int, ward string) using parquet " + how.format(tmp_path))
@@ -185,7 +185,7 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
     engine, lacking = adapter.Spark(warehouse.connection()), Lacking()
     with engine.transaction(writes=False):
         computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
-        with pytest.raises(EngineFailedError, match="executors lacks the package comity"):
+        with pytest.raises(EngineFailedError, match="comity package is not installed on the Spark executors"):
             engine.run(f"select {computed.expression} from range(1) comity_rows")
 
 
@@ -199,7 +199,7 @@ def test_a_catalogue_that_renames_nothing_gets_the_statement_that_creates_the_ta
     engine, name = Glue(warehouse.connection()), (warehouse.schema, "export")
     with pytest.raises(EngineFailedError) as raised, engine.transaction(writes=True):
         engine.create(name, "select 1 as id")
-    warehouse.run(str(raised.value).partition("Run this first: ")[2])
+    warehouse.run(str(raised.value).partition("Create it first by running: ")[2])
     with engine.transaction(writes=True):
         engine.replace(engine.find_table(name), ["id"], "(select 1 as id)", "")
     assert warehouse.rows("export") == [(1,)]

@@ -253,7 +253,7 @@ def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
         step.write("own/twice", patients().head(1))
         assert not Path("data/own/twice.parquet").exists()
     assert [(version.asset, version.rows) for version in step.versions] == [("own/twice", 1)]
-    assert "own/unwritten was not written" in caplog.text
+    assert "did not write own/unwritten" in caplog.text
 
 
 # Inputs
@@ -444,7 +444,7 @@ def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
     assert "name" in said[0]
     text = "\n".join(map(str, [*said, *errors])).replace("automation/dagster", "")
-    assert "dagster" not in text.replace("a Dagster project can also", "").lower()
+    assert "dagster" not in text.replace("In a Dagster project, you can instead", "").lower()
 
 
 def test_openlineage_gets_the_events_of_a_step(clinic):
@@ -515,26 +515,29 @@ def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
 def test_wrong_options_say_what_is_wrong():
     asset, one_file = comity.Asset, {"file": "out.csv"}
     wrong = [
-        ("needs inputs or outputs", comity.step),
-        ("is a list", lambda: comity.step(inputs={"patients": "p.csv"})),
-        ("twice", lambda: comity.step(outputs=["released", asset("released")])),
-        ("not a string", lambda: comity.step(outputs=[Path("released")])),
+        ("at least one input or output", comity.step),
+        ("must be a list", lambda: comity.step(inputs={"patients": "p.csv"})),
+        ("more than once", lambda: comity.step(outputs=["released", asset("released")])),
+        ("Expected strings", lambda: comity.step(outputs=[Path("released")])),
         ("wait_max_s", lambda: make("released", wait_max_s=-1)),
         ("not both", lambda: make("released", credential="a", ticket="b")),
         ("s3:", lambda: make("released", store="s3://bucket/data")),
         ("not a directory", lambda: make("released", code_root="absent")),
-        ("not a string", lambda: make("released", purpose=["study"])),
-        ("several places", lambda: asset("released", file="a.csv", store="data")),
-        ("needs load", lambda: asset("released", save=print)),
-        ("needs save", lambda: make(asset("released", load=patients))),
+        ("Expected strings", lambda: make("released", purpose=["study"])),
+        ("more than one location", lambda: asset("released", file="a.csv", store="data")),
+        ("`save` without `load`", lambda: asset("released", save=print)),
+        ("`load` without `save`", lambda: make(asset("released", load=patients))),
         (r"\.parquet or \.csv", lambda: asset("released", file="a.xlsx")),
-        ("is a list", lambda: asset("released", columns="days")),
-        ("is a list", lambda: asset("released", sources={"initial": "name"})),
-        ("one file", lambda: inside(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)])),
-        ("add it to inputs", lambda: inside(lambda step: step.read("released"))),
-        ("add it to outputs", lambda: inside(lambda step: step.write("patients", patients()))),
-        ("class of tables", lambda: inside(lambda step: step.read("patients", dict))),
-        ("has ended", lambda: inside(id).read("patients")),
+        ("Expected a list", lambda: asset("released", columns="days")),
+        ("Expected a list", lambda: asset("released", sources={"initial": "name"})),
+        (
+            "the same file",
+            lambda: inside(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)]),
+        ),
+        ("Add it to inputs", lambda: inside(lambda step: step.read("released"))),
+        ("Add it to outputs", lambda: inside(lambda step: step.write("patients", patients()))),
+        ("table class", lambda: inside(lambda step: step.read("patients", dict))),
+        ("has already exited", lambda: inside(id).read("patients")),
     ]
     for words, work in wrong:
         with pytest.raises(comity.ConfigError, match=words):
@@ -546,4 +549,4 @@ def test_only_tables_are_written(value):
     refused = caught(comity.WriteRefused, inside, lambda step: step.write("released", value))
     assert refused.codes == ["not_a_table"]
     assert "IO manager" not in str(refused)
-    assert "return" not in str(refused)
+    assert "return" not in str(refused).lower()

@@ -69,7 +69,7 @@ def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path
         "patients", load=lambda: warehouse.connection().sql(f"from {warehouse.schema}.patients").df()
     )
     with (
-        pytest.raises(comity.ReadRefused, match=r"give it table=comity\.Table"),
+        pytest.raises(comity.ReadRefused, match=r"Specify table=comity\.Table"),
         step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block,
     ):
         block.read("patients")
@@ -88,16 +88,16 @@ def test_an_undeclared_table_is_refused_if_it_is_governed_and_else_gets_a_warnin
     )
     export = comity.Asset("own/copy", table=comity.Table("copy", connection))
     for sql in ("from PATIENTS", "table patients", "with patients as (from patients) from patients"):
-        with pytest.raises(comity.WriteRefused, match="holds the governed asset patients: add") as raised:
+        with pytest.raises(comity.WriteRefused, match=r"contains governed data\. Add patients to") as raised:
             write(node, export, comity.Query(sql))
         assert (raised.value.codes, raised.value.retryable) == (["query_invalid"], False)
-    with pytest.raises(comity.WriteRefused, match="holds the governed asset"):
+    with pytest.raises(comity.WriteRefused, match="contains governed data"):
         write(node, comity.Asset("ungoverned", table=export.table), comity.Query("from patients"))
     write(node, export, comity.Query("select id as n from patients"), inputs=[patients])
     write(node, export, comity.Query("with Patients as (from copy), b as (from patients) from b"))
-    assert "no input" not in caplog.text
+    assert "not a declared input" not in caplog.text
     write(node, export, comity.Query("from codes"))
-    assert '"codes", which is no input' in caplog.text
+    assert '"codes", which is not a declared input' in caplog.text
     node.comity("observe", "start", "own/copy")
     write(node, export, comity.Query("select id as n from patients"))
 

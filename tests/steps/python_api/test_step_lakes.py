@@ -66,13 +66,13 @@ def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
     shutil.copy(*stored.files()[-2:])
     with pytest.raises(comity.ReadRefused, match="append an empty table"):
         read(node, stored)
-    refused_at_once(node, stored, r"still has values in the column 'email'|cannot be compared")
+    refused_at_once(node, stored, r"still contains values in column 'email'|Cannot check the stored table")
 
 
 def test_rows_of_another_writer_get_no_record(node, table_in):
     stored = table_in("withheld")
     stored.write(visits())
-    with pytest.raises(comity.WriteRefused, match="still has values in the column 'email'"):
+    with pytest.raises(comity.WriteRefused, match="still contains values in column 'email'"):
         write(node, stored, visits(1), save=lambda table: (stored.write(table), stored.write(visits(2))))
 
 
@@ -88,13 +88,13 @@ def test_an_empty_append_mends_a_compaction(node, table_in):
 def test_a_required_column_is_named_before_the_block(node, table_in):
     stored, table = table_in("withheld"), visits(1)
     stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
-    refused_at_once(node, stored, "requires values in the column 'email'", write_mode="overwrite")
+    refused_at_once(node, stored, "does not allow nulls in column 'email'", write_mode="overwrite")
 
 
 def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     stored = Stored("delta", tmp_path, asset_in("own/pseudonyms"))
     write(node, stored, visits(1))
-    refused_at_once(node, stored, "pseudonyms are of another key", purpose="care")
+    refused_at_once(node, stored, "pseudonyms were created with a different key", purpose="care")
 
     stored = Stored("delta", tmp_path, asset_in("own/hidden"))
     write(node, stored, visits(1, 2))
@@ -102,7 +102,9 @@ def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     stored.compact()
     assert write(node, stored, visits(4)).rows == 3
     withdraw(node, tmp_path, 1, 2)
-    refused_at_once(node, stored, r"nobody can tell whether they meet without_listed.*To rebuild")
+    refused_at_once(
+        node, stored, r"cannot check whether the existing rows satisfy without_listed.*To rebuild"
+    )
 
 
 def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
@@ -115,14 +117,14 @@ def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
     write(node, stored, visits(1, 2))
     assert write(node, stored, visits(2, 3, ward="B"), save=merge, merge_on=["id"]).rows == 3
     assert (stored.column("ward"), stored.column("email")) == (["A", "B", "B"], [None] * 3)
-    refused_at_once(node, stored, "the key of the merge", merge_on=["email"])
+    refused_at_once(node, stored, "the merge key", merge_on=["email"])
 
 
 def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
     stored = Stored("delta", tmp_path, asset_in("own/flagged"))
     write(node, stored, visits(1, 2))
     assert write(node, stored, visits(3, 4, flagged=4), merge_on=["id"]).rows == 3
-    with pytest.raises(comity.WriteRefused, match="would keep its old row"):
+    with pytest.raises(comity.WriteRefused, match="would keep its existing version"):
         write(node, stored, visits(2, 5, flagged=2).to_pandas(), merge_on=["id"])
     assert sorted(stored.column("id")) == [1, 2, 3]
 
@@ -135,7 +137,7 @@ def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_p
     stored, options = Stored("delta", tmp_path, asset_in("withheld")), {"partition_column": "ward"}
     stored.write(pa.concat_tables([visits(1), visits(2, ward="B")]).drop_columns("out"), partition_by="ward")
     overwrite("A", visits(3).drop_columns("out"))
-    refused_at_once(node, stored, "would keep old rows", partition="B", **options)
+    refused_at_once(node, stored, "would keep existing rows", partition="B", **options)
     overwrite("B", visits(4, ward="B"))
     assert [read(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
 

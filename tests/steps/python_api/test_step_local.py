@@ -69,7 +69,7 @@ def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
 def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
     patients().to_parquet(tmp_path / "real.parquet")
     assert copy(comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here).versions
-    assert "read unverified" in caplog.text
+    assert "read without verification" in caplog.text
     with pytest.raises(comity.InputMissing, match="comity/samples"):
         copy("south.example/released", "own/next", **here)
     (project / "comity/samples/south.example").mkdir(parents=True)
@@ -82,7 +82,7 @@ def test_unreviewed_code_runs_and_the_developer_is_told_once(project, here, capl
     (project / "comity/policy.cedar").write_text(f"{BASE}{rule}{NO_NAMES}")
     for _ in range(2):
         assert copy("patients", "released", **here).versions[0].columns_withheld == ("name",)
-    assert caplog.text.count("leaves out the rules that need a code review") == 1
+    assert caplog.text.count("skips rules that require a code review") == 1
 
 
 def test_a_tampered_result_is_not_unpickled(project, here):

@@ -149,7 +149,7 @@ def test_declarations_decide_which_columns_stay(place):
 def test_a_decision_about_a_subject_is_found(clinic, place):
     make(placed(f"own/triage_{place}", place, subject="name"))
     said = clinic.node.says("why", "--subject", NAMES[0], f"own/triage_{place}")
-    assert "about this subject in 1" in said
+    assert "about this person in 1" in said
 
 
 # A store of the caller
@@ -183,7 +183,7 @@ def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
 def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
     asset = in_sql("out/older", warehouse, "append", spelled)
     patients().to_sql("t", warehouse, index=False)
-    with pytest.raises(comity.WriteRefused, match="may be stored, and is not recorded"):
+    with pytest.raises(comity.WriteRefused, match="may have been stored, but was not recorded"):
         copy("patients", asset)
     with pytest.raises(comity.StepError):
         read(asset)
@@ -235,7 +235,7 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
     assert run(from_patients, dg.AssetSpec("patients")).success
     result = run(made_up)
     failures = [str(event.event_specific_data.error) for event in result.get_step_failure_events()]
-    assert ["older values of the class identifier in 'name'" in text for text in failures] == [True] * (
+    assert ["'name' still contains values of the class identifier" in text for text in failures] == [True] * (
         mode == "append"
     )
 
@@ -260,7 +260,9 @@ def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
 @pytest.mark.quick
 def test_an_output_does_not_replace_the_file_of_another_asset():
     before = files()
-    with pytest.raises(comity.ConfigError, match=r"this file is \S+/patients, according to the records"):
+    with pytest.raises(
+        comity.ConfigError, match=r"According to its sidecar .*this file contains \S+/patients\."
+    ):
         copy("patients", comity.Asset("released", file="data/patients.parquet"))
     assert files() == before
 
@@ -275,7 +277,7 @@ def test_a_written_csv_file_goes_into_a_store_of_parquet():
 def test_an_exit_from_the_block_says_that_nothing_is_recorded(caplog, tmp_path):
     with pytest.raises(SystemExit), comity.step(outputs=["own/left"], code_root=tmp_path):
         raise SystemExit(0)
-    assert "was left by an exit, so nothing is recorded" in caplog.text
+    assert "SystemExit was raised inside the `with` block" in caplog.text
 
 
 def test_a_query_that_load_returns_is_executed_once():

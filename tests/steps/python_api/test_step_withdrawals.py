@@ -93,7 +93,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     make("released", **ours)
     copy(RELEASED, "pooled", **theirs)
     cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
-    with pytest.raises(NodeError, match="not an own version that is out of date"):
+    with pytest.raises(NodeError, match="must be an out-of-date version written by your organization"):
         north.bridge.deleted(DeletionForm(north.version("released", "study")["actuation"], "store", 1))
 
     withdraw(ours, GONE.decode())
@@ -128,12 +128,12 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     expected = {RELEASED: (2, had, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
     eventually(lambda: old(institute, RELEASED) == expected)
     eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
-    assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
+    assert "backups, or copies saved by readers" in north.says("uses", "released", "--made")
 
     north.comity("audit", "--out", "report", "--coalition", "study")
     command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
     page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
-    assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, says {NORTH}", page)
+    assert re.search(rf"{RELEASED} +2 +all members, .* +2 of 2 +2 of 2, according to {NORTH}", page)
     rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
     assert sum(row["outcome"] == "deleted" for row in rows) == 6
     assert holding("report") == holding(north.home) == []
@@ -196,7 +196,7 @@ def test_no_deletion_is_signed_while_the_location_of_a_recipient_is_left_out(her
     withdraw(ours, GONE.decode())
     Path("shared").mkdir()
     _, (problem,) = csv_files(exchange="shared").copy_approved(north.bridge)
-    assert f"its copy for {INSTITUTE}" in problem
+    assert f"for {INSTITUTE}, because its location is no longer in `exchange`" in problem
     assert (len(holding("theirs")), old(north, RELEASED)[RELEASED][2:4]) == (1, (1, 0))
     assert comity.Files("north", **before).copy_approved(north.bridge) == ([], [])
     assert (holding("theirs"), old(north, RELEASED)[RELEASED][2:4]) == ([], (1, 1))
@@ -214,7 +214,7 @@ def test_a_store_with_unseen_object_versions_loses_its_copy_and_gets_no_record(h
     assert len(holding("gs")) == len(holding("shared")) == 1
     withdraw(ours, GONE.decode())
     (problem,) = store.copy_approved(north.bridge)[1]
-    assert "no deletion is signed, because gs://made-up may keep object versions" in problem
+    assert "deletion was not recorded, because gs://made-up may still retain object versions" in problem
     assert (files("gs") | files("shared"), old(north, RELEASED)[RELEASED][2:4]) == ({}, (1, 0))
 
 
@@ -242,7 +242,7 @@ def test_after_a_restore_only_copies_count_that_were_made(here):
     withdraw(ours, GONE.decode())
     Path("shared").mkdir()
     kept = csv_files(exchange={INSTITUTE: "shared"})
-    assert "mount it" in kept.copy_approved(north.bridge)[1][0]
+    assert "Check that it is mounted" in kept.copy_approved(north.bridge)[1][0]
     assert north.bridge.out_of_date("exchange")
     Path("shared", NORTH).mkdir()
     assert kept.copy_approved(north.bridge) == ([], [])
@@ -280,13 +280,13 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
     listed = north.comity(*words)
     assert [len(version["files"]) for version in listed["versions"]] == [1, 1, 0, 1, 1]
     assert (listed["removed"], listed["elsewhere"]) == (False, [RELEASED])
-    assert "Delete these tables, and tell the partners?" in declined(*words, "--home", north.home)
+    assert "Delete these tables and notify your partners?" in declined(*words, "--home", north.home)
     Path("link").hardlink_to(database)
     assert "hard link" in north.says(*words, "--yes", status=1)
     Path("link").unlink()
     # The tables are dropped, and then the new file cannot be made.
     Path(f"{database}.tmp").touch()
-    assert "cannot be written anew" in north.says(*words, "--yes", status=1)
+    assert "Cannot rewrite" in north.says(*words, "--yes", status=1)
     Path(f"{database}.tmp").unlink()
     assert (holding("own"), deleted()) == ([str(database)], 0)
 
@@ -296,7 +296,7 @@ def test_a_database_is_written_anew_before_a_deletion_is_signed(here):
     assert north.comity(*words, "--yes")["versions"] == []
     with duckdb.connect(database) as connection:
         assert connection.sql('FROM months."naïve", notes').fetchall() == [("feb", "Ada", "mine")]
-        with pytest.raises(duckdb.Error, match="materialize it again"):
+        with pytest.raises(duckdb.Error, match="Materialize the asset again"):
             connection.sql("FROM released").fetchall()
     with comity.step(inputs=["other"], outputs=["unused"], **ours) as step:
         assert list(step.read("other")["kind"].cat.codes) == [1, 0]

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.steps.tables.column_checks import count_outside, same_type, split, type_names
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, pluralize
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted
 
@@ -85,7 +85,7 @@ def test_a_column_is_of_the_type_that_is_declared(
     assert result.success is fits
     if not fits:
         assert cause(result) == "staged_type_differs"
-        assert "'n' is of type int64" in failure(result, "released")[0]
+        assert "'n' has type int64" in failure(result, "released")[0]
         assert [each.code for each in node.discards[0].causes] == ["staged_type_differs"]
 
 
@@ -171,7 +171,10 @@ def test_every_row_is_of_the_time_of_its_partition(
     assert result.success is (outside == 0), failure(result, "released") if not result.success else ""
     if outside:
         assert cause(result) == "staged_rows_of_another_partition"
-        assert f"rows of another partition, by the column 'at': {outside}" in failure(result, "released")[0]
+        assert (
+            f"Found {pluralize(outside, 'row')} outside this partition, based on the values of 'at'"
+            in failure(result, "released")[0]
+        )
 
 
 @pytest.mark.quick
@@ -214,7 +217,7 @@ def test_each_dimension_has_its_column(node: FakeNode, tmp_path: Path) -> None:
 @pytest.mark.parametrize("named", [{"day": "at"}, "at"])
 def test_a_dimension_without_a_column_is_said(node: FakeNode, tmp_path: Path, named: Any) -> None:
     result = run(node, tmp_path, pd.DataFrame({"at": [1]}), KEY, **by(BOTH, named))
-    assert "for each of clinic, day" in failure(result, "released")[0]
+    assert "for each partition dimension: clinic, day" in failure(result, "released")[0]
     assert node.actuations == []
 
 

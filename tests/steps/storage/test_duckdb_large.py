@@ -154,5 +154,5 @@ def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: Own) -
     narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
     beyond = storage.stage(RELEASED, storage.adopt(written, narrow))
     assert (beyond.name, beyond.digest) == ("", staged.digest), "it is recorded, and not written"
-    with pytest.raises(UnwritableError, match="not permitted: 'ward'"):
+    with pytest.raises(UnwritableError, match="does not allow: 'ward'"):
         storage.verify(beyond, narrow, NOTHING)

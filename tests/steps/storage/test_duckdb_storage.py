@@ -191,8 +191,8 @@ def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
         holder.stdout.readline()
         resources = own.resources(busy_max_s=0.3)
         text, _ = failure(materialize(node, returning(frame()), resources=resources), "released")
-        assert f"process {holder.pid}" in text
-        assert "close it there, or give the IO manager a larger busy_max_s" in text
+        assert f"PID {holder.pid}" in text
+        assert "Close the database in that process, or increase the IO manager's `busy_max_s`" in text
         with pytest.raises(DatabaseBusyError):
             own.storage(busy_max_s=0.1).current(RELEASED)
         release = threading.Timer(0.3, holder.communicate)
@@ -224,7 +224,10 @@ def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
     """Locks of files do not keep two engines of one process apart."""
     with opened(own.path, writes=True):
         pass
-    with duckdb.connect(str(own.path)), pytest.raises(DatabaseBusyError, match="open in this process"):
+    with (
+        duckdb.connect(str(own.path)),
+        pytest.raises(DatabaseBusyError, match="another connection in this process"),
+    ):
         opened(own.path, writes=True).__enter__()
 
 
@@ -305,7 +308,7 @@ def test_names_that_are_not_for_assets_are_refused(own: Own, path: tuple[str, ..
 
 def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: Own) -> None:
     made_often(node, own, 1)
-    with pytest.raises(ConfigError, match="DuckDB does not tell their names apart"):
+    with pytest.raises(ConfigError, match="DuckDB treats their names as identical"):
         own.storage().require_place(Slot(("Released",)))
     # Also where it is noticed only when it is staged.
     with pytest.raises(ConfigError):
@@ -314,7 +317,7 @@ def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode,
 
 
 def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
-    with pytest.raises(ConfigError, match="cannot be shown"):
+    with pytest.raises(ConfigError, match="cannot be used in a view"):
         own.storage().require_place(Slot(("released",), "a\x00b"))
 
 
@@ -333,9 +336,7 @@ def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anythin
 ) -> None:
     storage = DuckDBStorage(tmp_path / file)
     for check in (storage.require_place, lambda slot: storage.stage(slot, storage.prepare(EVERY_TYPE))):
-        with pytest.raises(
-            ConfigError, match=r"does not tell it from the schema .*; give the file another name"
-        ):
+        with pytest.raises(ConfigError, match=r"conflicts with the schema .*\. Rename the file"):
             check(Slot(path))
     assert list(tmp_path.iterdir()) == []
 
@@ -352,7 +353,7 @@ def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) ->
 def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
     storage = own.storage()
     staged = storage.stage(Slot(("Released",)), storage.prepare(EVERY_TYPE))
-    with pytest.raises(ConfigError, match="does not tell their names apart"):
+    with pytest.raises(ConfigError, match="treats their names as identical"):
         storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
     storage.promote(Slot(("Released",)), staged, b"{}")
     # A writer that ended long ago keeps nobody from its name.
@@ -370,7 +371,7 @@ def test_a_table_in_the_place_of_the_view_stops_the_write(node: FakeNode, own: O
     made_often(node, own, *range(versions))
     own.do("DROP VIEW IF EXISTS released; CREATE TABLE released AS SELECT 7 AS mine")
     result = materialize(node, returning(frame()), resources=own.resources())
-    assert "was not made by Comity: drop or rename it" in failure(result, "released")[0]
+    assert "was not created by Comity. Drop or rename it" in failure(result, "released")[0]
     assert len(node.actuations) == versions
     assert own.ask("SELECT * FROM released") == [(7,)]
 
@@ -495,7 +496,7 @@ def test_a_full_disk_is_called_one(own: Own) -> None:
 # What a function wrote by itself
 
 
-LOST = r"'v' is of type .*, of which a part would be lost: cast it to"
+LOST = r"'v' has type .* without losing information\. Cast it to"
 
 
 @pytest.mark.parametrize(

@@ -227,10 +227,10 @@ def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.
     refusal = PermissionError
     monkeypatch.setattr(LocalFileSystem, "cat_file", refuses)
     write(store, 4)
-    with pytest.raises(FileError, match=r"cannot be read: PermissionError: Access Denied"):
+    with pytest.raises(FileError, match=r"Cannot read .*: PermissionError: Access Denied"):
         store.read(NAME, LARGE)
     monkeypatch.setattr(LocalFileSystem, "ls", refuses)
-    with pytest.raises(FileError, match=r"cannot be listed: PermissionError: Access Denied"):
+    with pytest.raises(FileError, match=r"Cannot list .*: PermissionError: Access Denied"):
         list(store.names())
 
 
@@ -253,10 +253,10 @@ def test_a_folder_that_cannot_be_listed_is_not_empty(
     closed.mkdir()
     errors[closed] = PermissionError(errno.EACCES, "Permission denied")
     assert list(shared.names()) == [NAME]
-    assert f"{closed} cannot be listed, and is left out" in caplog.text
+    assert f"Skipping {closed}, which cannot be listed" in caplog.text
     for folder, error in ((closed, OSError(errno.EIO, "I/O error")), (shared.root, errors[closed])):
         errors[folder] = error
-        with pytest.raises(FileError, match=f"^{folder} cannot be listed: {error.strerror}"):
+        with pytest.raises(FileError, match=f"^Cannot list {folder}: {error.strerror}"):
             list(shared.names())
 
 
@@ -272,7 +272,7 @@ def test_large_tables_travel_in_pieces_and_within_the_limit(
     assert found[0].data == data
     # Without this module, nothing could be downloaded.
     monkeypatch.setattr(buckets, "io", None)
-    with pytest.raises(FileError, match=f"has {len(data)} bytes, and `partner_bytes_max` is 1000"):
+    with pytest.raises(FileError, match=rf"is {len(data)} bytes, which exceeds `partner_bytes_max` \(1000\)"):
         store.read(NAME, 1_000)
 
 
@@ -296,9 +296,9 @@ def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
     missing = BucketExchange("s3://there-is-none/study", server)
-    with pytest.raises(FileError, match="there-is-none/study cannot be listed: there is no such bucket"):
+    with pytest.raises(FileError, match="there-is-none/study, because the bucket does not exist"):
         list(missing.names())
-    with pytest.raises(FileError, match="cannot be written: ") as raised:
+    with pytest.raises(FileError, match=r"Cannot write .*: ") as raised:
         write(missing, 1)
     assert (SECRET in repr(missing), raised.value.__cause__) == (False, None)
     wrong = BucketExchange("s3://b/c", {**server, "endpoint_url": f"no address: {SECRET}"})
@@ -322,9 +322,9 @@ def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: 
     assert shared.of(board) == FolderExchange(tmp_path)
     monkeypatch.delenv("PASSWORD_OF_SOUTH")
     GovernedFilesIOManager(base="own", exchange=dg.EnvVar("PASSWORD_OF_SOUTH"))
-    with pytest.raises(ConfigError, match="variable PASSWORD_OF_SOUTH is not set"):
+    with pytest.raises(ConfigError, match=r"variable PASSWORD_OF_SOUTH is required .* not set"):
         shared_locations(south, options)
-    with pytest.raises(ConfigError, match=r"shared with institute\.example: add it to `exchange`"):
+    with pytest.raises(ConfigError, match=r"shared location for institute\.example\. Add one to `exchange`"):
         shared.of("institute.example")
     for wrong in (
         {"south": south},
@@ -390,7 +390,7 @@ def test_a_deletion_fails_while_object_versions_may_be_left(store, server, monke
     ):
         with monkeypatch.context() as patched:
             answering(patched, **answers)
-            with pytest.raises(FileError, match=r"no deletion is signed.*s3:DeleteObjectVersion"):
+            with pytest.raises(FileError, match=r"deletion was not recorded.*s3:DeleteObjectVersion"):
                 store.delete(NAME, [FIRST], with_sidecar=True)
     assert store.sidecar(NAME)
 
@@ -413,7 +413,9 @@ def test_a_store_without_versions_confirms_a_deletion(name, status, is_signed):
         store = BucketExchange(made.address, made.options)
         write(store, 1)
         with (
-            contextlib.nullcontext() if is_signed else pytest.raises(FileError, match="no deletion is signed")
+            contextlib.nullcontext()
+            if is_signed
+            else pytest.raises(FileError, match="deletion was not recorded")
         ):
             assert store.delete(NAME, [FIRST], with_sidecar=True) == [FIRST]
 

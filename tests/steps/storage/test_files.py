@@ -30,7 +30,7 @@ SHORT_KEYS = st.text(min_size=1, max_size=18)
     "key", [["..", "up"], ["a/b"], ["a\\b"], [".hidden"], ["line\nbreak"], [""], ["a", ".."], ["nul\0"]]
 )
 def test_a_key_that_is_no_plain_name_is_refused(key: list[str]) -> None:
-    with pytest.raises(ConfigError, match="cannot be the name of a file"):
+    with pytest.raises(ConfigError, match="cannot be used as a file name"):
         PLACE.path(key, "", "csv")
 
 
@@ -74,7 +74,7 @@ def test_a_folder_in_which_nobody_may_write_is_named_before_the_work(
 ) -> None:
     require_room(tmp_path / "new" / "a.csv")
     monkeypatch.setattr(os, "access", lambda path, _: path != tmp_path)
-    with pytest.raises(ConfigError, match=f"may not write in {tmp_path}$"):
+    with pytest.raises(ConfigError, match=rf"has no write access to {tmp_path}\. "):
         require_room(tmp_path / "new" / "a.csv")
 
 
@@ -175,13 +175,13 @@ def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str,
 @given(st.text(min_size=1, max_size=20))
 def test_law_a_partition_and_an_asset_below_never_share_a_file(name: str) -> None:
     path = PLACE.path(["visits"], name, "csv")
-    with pytest.raises(ConfigError, match="in an asset key"):
+    with pytest.raises(ConfigError, match="asset key segment"):
         PLACE.path(["visits", path.stem], "", "csv")
     assert slot_of_file(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
 
 
 def test_a_key_that_begins_like_a_partition_is_refused() -> None:
-    with pytest.raises(ConfigError, match="begins like the file of a partition"):
+    with pytest.raises(ConfigError, match="reserved for partition files"):
         PLACE.path(["visits", "partition=north"], "", "csv")
 
 
@@ -196,7 +196,7 @@ def test_a_write_replaces_a_file_whole_or_leaves_it(tmp_path: Path, monkeypatch:
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(FileError, match=r"a\.csv cannot be written: No space left"):
+    with pytest.raises(FileError, match=r"Cannot write .*a\.csv: No space left"):
         place.write(path, b"two")
     assert path.read_bytes() == b"one"
     assert [each.name for each in path.parent.iterdir()] == ["a.csv"]
@@ -210,7 +210,7 @@ def test_reading_is_bounded_and_says_what_was_read(tmp_path: Path) -> None:
     assert found is not None
     assert found.data == b"abc"
     assert found.digest == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
-    with pytest.raises(FileError, match="larger than 2 bytes"):
+    with pytest.raises(FileError, match="exceeds the limit of 2 bytes"):
         read_file(path, bytes_max=2)
 
 
@@ -224,7 +224,7 @@ def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None
         os.mkfifo(path)
     else:
         path.mkdir()
-    with pytest.raises(FileError, match=r"planted.* a link" if plant == "link" else "planted"):
+    with pytest.raises(FileError, match=r"planted.* a symbolic link" if plant == "link" else "planted"):
         read_file(path)
 
 

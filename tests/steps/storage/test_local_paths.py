@@ -102,16 +102,16 @@ def test_a_variable_that_is_set_for_the_run_alone_stops_it(
     monkeypatch.setenv("LAKE", "s3://lake")
     with pytest.raises(dg.DagsterError) as raised:
         dg.materialize([orders], resources={"io_manager": manager})
-    assert "base begins with s3:" in str(raised.value.__cause__)
+    assert "base starts with s3:" in str(raised.value.__cause__)
     assert (began, list(tmp_path.iterdir())) == ([], [])
 
 
 def test_partners_and_the_node_are_looked_for_on_this_machine(node: Any) -> None:
-    with pytest.raises(ConfigError, match=r"^exchange begins with s3:"):
+    with pytest.raises(ConfigError, match=r"^exchange starts with s3:"):
         partner_assets(home=node.home, exchange="s3:/lake")
-    with pytest.raises(ConfigError, match=r"^exchange begins with s3:"):
+    with pytest.raises(ConfigError, match=r"^exchange starts with s3:"):
         partner_sensor("pooling", watch=["clinic.example/released"], target="*", exchange="s3:/lake")
-    with pytest.raises(ConfigError, match=r"^home begins with s3:"):
+    with pytest.raises(ConfigError, match=r"^home starts with s3:"):
         govern(dg.Definitions(), home="s3://lake")
 
 
@@ -120,7 +120,7 @@ def test_a_command_reads_and_writes_files_of_this_machine(tmp_path: Path) -> Non
     for kind in ("inputs", "outputs"):
         files: dict[str, Any] = {"outputs": {"made": {"asset": "orders", "file": "orders.parquet"}}}
         files[kind] = {"there": {"asset": "others", "file": "s3://lake/orders.parquet"}}
-        with pytest.raises(ConfigError, match=rf"^intent.toml: {kind}.there.file begins with s3:"):
+        with pytest.raises(ConfigError, match=rf"^intent.toml: {kind}.there.file starts with s3:"):
             read_plan(TomlDocument("intent.toml", "", given | files))
     there = {"there": {"asset": "orders", "file": f"file://{tmp_path}/orders.parquet"}}
     plan = read_plan(TomlDocument("intent.toml", "", given | {"outputs": there}))

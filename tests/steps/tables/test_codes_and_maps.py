@@ -50,7 +50,7 @@ def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal
 
 
 def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
-    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('x'\).*set `decimal"):
+    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('x'\).*Set `decimal"):
         uniform_csv(b"n;x\n1;,5\n2;3\n", CsvSettings())
 
 
@@ -72,16 +72,16 @@ def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None
 @pytest.mark.parametrize(
     ("cell", "said"),
     [
-        ([("a", 1), ("b", "Ada")], "its lists hold pairs"),
-        ([("a", 1), ("a", 2)], "its lists hold pairs"),
+        ([("a", 1), ("b", "Ada")], "lists of key-value pairs"),
+        ([("a", 1), ("a", 2)], "lists of key-value pairs"),
         (
             [("a", date(2026, 1, 2)), ("b", datetime.fromisoformat("2026-01-02 03:04"))],
-            "its lists hold pairs",
+            "lists of key-value pairs",
         ),
-        ([1, "Ada"], "the values inside of them need one type"),
+        ([1, "Ada"], "Use a single type for the nested values"),
     ],
 )
 def test_lists_that_are_no_map_are_refused_for_what_they_hold(cell: Any, said: str) -> None:
-    with pytest.raises(UnwritableError, match=f"column 'x' cannot be written: .*{said}") as raised:
+    with pytest.raises(UnwritableError, match=f"Cannot write column 'x', .*{said}") as raised:
         arrow_table(pd.DataFrame({"x": [cell]}))
     assert "Ada" not in str(raised.value)

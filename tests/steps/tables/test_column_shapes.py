@@ -64,9 +64,9 @@ def test_every_kind_of_table_has_the_same_shapes(kind):
 
 def test_shapes_in_words():
     assert [shape.in_words() for shape in EXPECTED[:3]] == [
-        "text with e-mail addresses, nearly all distinct",
-        "text, 2 different values in 50 rows",
-        "whole numbers of 10 digits, nearly all distinct",
+        "text containing email addresses, nearly all distinct",
+        "text, 2 distinct values in 50 rows",
+        "integers with 10 digits, nearly all distinct",
     ]
 
 

@@ -55,7 +55,7 @@ def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: byt
         lambda: csv_summary(data, [], adopted=True),
         lambda: csv_summary(data, ["time"]),
     ):
-        with pytest.raises(UnwritableError, match="as many cells") as caught:
+        with pytest.raises(UnwritableError, match="as many fields") as caught:
             read()
         assert "patient-17" not in str(caught.value)
 
@@ -67,7 +67,7 @@ def test_a_header_after_empty_lines_is_no_row(before: str) -> None:
 
 def test_two_columns_of_one_name_are_two_columns() -> None:
     """A permit for the name is not one for both."""
-    with pytest.raises(UnwritableError, match="called"):
+    with pytest.raises(UnwritableError, match="both named"):
         csv_summary(b"time,time\n1,anna\n", [], adopted=True)
 
 

@@ -97,35 +97,35 @@ def test_a_file_with_two_readings_is_refused_with_the_setting_that_mends_it(case
 
 
 REFUSED = {
-    "a row that is too long": (PLAIN.replace("new", "new,x"), "line 2 has 6 cells"),
-    "a row that is too short": (PLAIN.replace(",new", ""), "line 2 has 4 cells"),
+    "a row that is too long": (PLAIN.replace("new", "new,x"), "Line 2 .* has 6 fields"),
+    "a row that is too short": (PLAIN.replace(",new", ""), "Line 2 .* has 4 fields"),
     "the same after a cell of two lines": (
         PLAIN.replace("new", '"a\nb"').replace("72,", ""),
-        "line 5 has 4 cells",
+        "Line 5 .* has 4 fields",
     ),
     "names of rows": ('"time"\n"patient-17",1\n"patient-18",2\n', "row.names = FALSE"),
-    "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "line 4, column 2: .*damaged"),
-    "a quote that is not closed": (PLAIN.replace('b"', "b"), "line 4: .*quote"),
+    "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "Line 4, column 2 .*corrupted"),
+    "a quote that is not closed": (PLAIN.replace('b"', "b"), "Line 4 .*quote"),
     "a column without a name": (
         "a,,c\n1,2,3\n",
-        "line 1: column 2 has values and no name",
+        "line 1 of the CSV file: column 2 contains values but has no name",
     ),
     "two separators": ("a;b,c\n1;2,3\n", "separator"),
     "a comment or names": ("# sites, all\nname,town\nanna,ulm\n", "header = 1"),
-    "umlauts in the names": ("Fall;Größe\n7;170\n".encode("cp1252"), "line 1, column 2: .*encoding = "),
+    "umlauts in the names": ("Fall;Größe\n7;170\n".encode("cp1252"), "Line 1, column 2 .*encoding = "),
     "an umlaut in the title": (
         "Übersicht\nFall;n\n7;170\n".encode("cp1252"),
-        "line 1, column 1: .*encoding = ",
+        "Line 1, column 1 .*encoding = ",
     ),
     "one space between the cells": ("case days\n4711 5\n", '`separator = " "`'),
-    "columns of spaces": ("case    days\n4711    5\n", "seems to separate its cells"),
-    "two equal names": ("n;n\n1;2\n", "columns 1 and 2 are both called 'n'"),
-    "no names": (PLAIN.removeprefix(f"{HEADER}\n"), "line 1 seems to have values"),
+    "columns of spaces": ("case    days\n4711    5\n", "appear to be separated by"),
+    "two equal names": ("n;n\n1;2\n", "columns 1 and 2 are both named 'n'"),
+    "no names": (PLAIN.removeprefix(f"{HEADER}\n"), "Line 1 .* data instead of column names"),
     "no bytes": ("", "empty"),
-    "a Parquet file": (b"PAR1\x15\x04", 'set `format = "parquet"`'),
-    "a web page": ("\n<!DOCTYPE html>\n<html>Log in", "a web page"),
-    "a workbook": (b"PK\3\4\x14\0", "save the table as CSV"),
-    "separated by spaces": ('"a" "b"\n"1" 2\n', "line 1: .*quote"),
+    "a Parquet file": (b"PAR1\x15\x04", 'Set `format = "parquet"`'),
+    "a web page": ("\n<!DOCTYPE html>\n<html>Log in", "an HTML page"),
+    "a workbook": (b"PK\3\4\x14\0", "Export the table as CSV"),
+    "separated by spaces": ('"a" "b"\n"1" 2\n', "Line 1 .*quote"),
 }
 
 
@@ -162,7 +162,9 @@ def test_a_refusal_says_where_the_fault_is(case: str) -> None:
 def test_the_first_row_of_an_export_without_names_does_not_become_the_names(rows: str) -> None:
     for separator in ";,\t":
         text = rows.replace(";", separator).replace(" ", "\n").replace("_", " ") + "\n"
-        with pytest.raises(UnwritableError, match=r"line 1 seems to have values.*`header = 1`") as caught:
+        with pytest.raises(
+            UnwritableError, match=r"Line 1 .* data instead of column names.*`header = 1`"
+        ) as caught:
             uniform(text)
         assert "Erika" not in str(caught.value)
         assert uniform(text, header=1).count("\n") == text.count("\n")
@@ -206,15 +208,15 @@ MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
 @pytest.mark.parametrize(
     ("text", "settings", "said"),
     [
-        (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "set `header = 2`"),
-        (f"source;Office\n{MONTHS}", {"header": 2}, "set `header = 2`, or `units"),
-        (f"report;births\nas of;March\n{MONTHS}", {"header": 3}, "set `header = 3`"),
-        (f"births\n{MONTHS}", {"header": 2}, "set `header = 2`"),
-        (f"{MONTHS}source: Office\n", {}, "line 4 has 1 cells, .*leave out the line if it is a note"),
-        (f"{MONTHS}source: Office;\n", {}, "line 4 has 1 cells"),
-        (f"{MONTHS};\nOffice;\n", {}, "line 5 has 1 cells"),
-        (f"{MONTHS}month;births\nMarch;90\n", {}, "line 4 repeats line 1"),
-        (MONTHS.replace("\n", "\n;-\n", 1), {"units": True}, "set `units = true`"),
+        (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "Set `header = 2`"),
+        (f"source;Office\n{MONTHS}", {"header": 2}, "Set `header = 2`, or `units"),
+        (f"report;births\nas of;March\n{MONTHS}", {"header": 3}, "Set `header = 3`"),
+        (f"births\n{MONTHS}", {"header": 2}, "Set `header = 2`"),
+        (f"{MONTHS}source: Office\n", {}, "Line 4 .* has 1 field .*Remove the line if it is a note"),
+        (f"{MONTHS}source: Office;\n", {}, "Line 4 .* has 1 field separated"),
+        (f"{MONTHS};\nOffice;\n", {}, "Line 5 .* has 1 field separated"),
+        (f"{MONTHS}month;births\nMarch;90\n", {}, "Line 4 .* repeats line 1"),
+        (MONTHS.replace("\n", "\n;-\n", 1), {"units": True}, "Set `units = true`"),
     ],
 )
 def test_lines_above_and_below_a_table_are_no_rows(text: str, settings: dict[str, Any], said: str) -> None:
@@ -227,9 +229,9 @@ def test_lines_above_and_below_a_table_are_no_rows(text: str, settings: dict[str
 def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
     text = "ward;2025;;2026;\n;cases;days;cases;days\nheart;204;913;311;1009\n"
     for settings, message in (
-        ({}, "the names are in lines 1 and 2: write one name for each column"),
-        ({"header": 2}, "columns 2 and 4 are both called 'cases'"),
-        ({"units": True}, "column 3 has values and no name"),
+        ({}, r"spans lines 1 and 2\. Put one name for each column"),
+        ({"header": 2}, "columns 2 and 4 are both named 'cases'"),
+        ({"units": True}, "column 3 contains values but has no name"),
     ):
         with pytest.raises(UnwritableError, match=message):
             uniform(text, **settings)
@@ -243,7 +245,7 @@ def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
 def test_thousands_are_decided_by_their_own_column(beside: str, number: str) -> None:
     one, other = beside.split(" ")
     text = f"x;days;phone\n{one};{number};+49 711 123 456\n{other};-;0711 123 456\n"
-    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('days'\): .*set `decimal = "):
+    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('days'\) .*Set `decimal = "):
         uniform(text)
     decimal = "." if "," in number else ","
     plain = "3412100" if number.endswith("100") else "3412"
@@ -277,7 +279,7 @@ def test_numbers_without_a_sure_decimal_sign_are_refused(numbers: str, *, is_sur
     if is_sure:
         assert uniform(text).count("\n") == 3
     else:
-        with pytest.raises(UnwritableError, match=r"line 2, column 1 .*set `decimal"):
+        with pytest.raises(UnwritableError, match=r"line 2, column 1 .*Set `decimal"):
             uniform(text)
 
 
@@ -328,12 +330,12 @@ def test_law_no_cell_changes_without_a_word(rows: list[list[str]], separator: st
 
 
 def test_a_separator_that_the_file_does_not_have_is_refused() -> None:
-    with pytest.raises(UnwritableError, match="',' seems to separate its cells"):
+    with pytest.raises(UnwritableError, match="appear to be separated by ','"):
         uniform(PLAIN, separator=";")
 
 
 def test_an_encoding_that_would_spoil_the_letters_is_refused() -> None:
-    with pytest.raises(UnwritableError, match=r"its letters are UTF-8.*leave out `encoding`"):
+    with pytest.raises(UnwritableError, match=r"is encoded as UTF-8.*Remove the `encoding` setting"):
         uniform(PLAIN, encoding="cp1252")
 
 

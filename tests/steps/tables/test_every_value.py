@@ -165,7 +165,7 @@ def test_a_column_that_a_database_cannot_keep_is_named_with_a_cure(tmp_path: Pat
     for name, column in other_columns(random.Random(1), 9).items():
         if name != "bytes":
             with pytest.raises(
-                UnwritableError, match=f"column '{name}' is of type .*: cast it to a plain type"
+                UnwritableError, match=rf"Column '{name}' has type .*\. Cast it to a primitive type"
             ):
                 passed_on(pa.table({name: column}), "duckdb", tmp_path)
     assert list(tmp_path.iterdir()) == []

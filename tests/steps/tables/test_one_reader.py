@@ -144,7 +144,7 @@ def stata(version: int) -> bytes:
         (bytes(12) + b"\xc2\xea\x81\x60\xb3\x14\x11\xcf", "a SAS file"),
         (b"HEADER RECORD*******LIBRARY HEADER RECORD!!!!!!!", "a SAS file"),
         (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an Excel workbook"),
-        (b"Obj\x01\x04\x14avro\0\x81\x8d", "a binary file"),
+        (b"Obj\x01\x04\x14avro\0\x81\x8d", "binary data"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

@@ -86,7 +86,7 @@ def test_a_csv_error_reports_the_interval_column_and_a_working_fix():
 
 def test_a_batched_write_reports_the_unsupported_column():
     table = pa.table({"n": [1], "span": pa.array([(1, 2, 3)], pa.month_day_nano_interval())})
-    with pytest.raises(UnwritableError, match="column 'span' cannot be written"):
+    with pytest.raises(UnwritableError, match="Cannot write column 'span'"):
         write_parquet(Batches(table.schema, iter([table])), io.BytesIO())
 
 
@@ -142,7 +142,7 @@ def test_an_export_has_no_pii_in_its_index_or_unused_categories():
     assert "ada@" not in dump(write(frame[:1], permit))
     lists = pa.ListArray.from_arrays([0, 1], pa.array(frame.index))
     assert "ada@" not in dump(write(pa.table({"to": lists}), permit))
-    with pytest.raises(UnwritableError, match="1 e-mail address"):
+    with pytest.raises(UnwritableError, match="1 email address"):
         write(frame, permit)
 
 

@@ -160,31 +160,34 @@ ZONED = TIME.replace(tzinfo=dt.UTC)
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ([DAY, TIME], r"date, datetime; convert it to one type: pd.to_datetime\(df\['begins'\]\)"),
-        ([TIME, DAY], r"date, datetime; .*pd.to_datetime"),
-        ([None, DAY, pd.Timestamp(TIME)], r"Timestamp, date; .*pd.to_datetime"),
+        (
+            [DAY, TIME],
+            r"date, datetime\)\. Convert the column to a single type with pd.to_datetime\(df\['begins'\]\)",
+        ),
+        ([TIME, DAY], r"date, datetime\)\. .*pd.to_datetime"),
+        ([None, DAY, pd.Timestamp(TIME)], r"Timestamp, date\)\. .*pd.to_datetime"),
         (
             [pd.Timestamp("2026-05-05 00:00:00.000000001"), TIME],
-            "with nanoseconds, datetime; .*pd.to_datetime",
+            r"with nanoseconds, datetime\)\. .*pd.to_datetime",
         ),
-        ([TIME, ZONED], "datetime, datetime with a zone; give all of its times a zone, or none"),
-        ([ZONED, TIME], "give all of its times a zone"),
-        ([dt.time(5, tzinfo=dt.UTC)], "time with a zone"),
-        ([DAY, 5], "date, int; .*text"),
-        ([dt.timedelta(1), 5], "int, timedelta; .*text"),
-        (["a", b"b"], "bytes, str; .*text"),
-        ([[DAY], [TIME]], "list; .*text"),
-        ([{"day": DAY}, {"day": TIME}], "dict; .*text"),
-        ([np.datetime64("2026-05-05T14:30")], "datetime64; .*pd.to_datetime"),
-        ([1, "a"], "int, str; .*text"),
-        ([2**70], "int; .*text"),
-        (["cut \ud83d"], r"half of an emoji.*df\['begins'\].str.encode"),
+        ([TIME, ZONED], r"datetime, datetime with a time zone\)\. .*all time zone-aware or all naive"),
+        ([ZONED, TIME], "all time zone-aware"),
+        ([dt.time(5, tzinfo=dt.UTC)], "time with a time zone"),
+        ([DAY, 5], r"date, int\)\. .*to strings"),
+        ([dt.timedelta(1), 5], r"int, timedelta\)\. .*to strings"),
+        (["a", b"b"], r"bytes, str\)\. .*to strings"),
+        ([[DAY], [TIME]], r"list\)\. .*to strings"),
+        ([{"day": DAY}, {"day": TIME}], r"dict\)\. .*to strings"),
+        ([np.datetime64("2026-05-05T14:30")], r"datetime64\)\. .*pd.to_datetime"),
+        ([1, "a"], r"int, str\)\. .*to strings"),
+        ([2**70], r"int\)\. .*to strings"),
+        (["cut \ud83d"], r"half of a truncated emoji.*df\['begins'\].str.encode"),
     ],
     ids=str,
 )
 def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[object], said: str) -> None:
     frame = pd.DataFrame({"n": 1, "begins": pd.Series(values, dtype=object)})
-    with pytest.raises(UnwritableError, match=f"column 'begins' cannot be written: .*{said}") as raised:
+    with pytest.raises(UnwritableError, match=f"Cannot write column 'begins', .*{said}") as raised:
         arrow_table(frame)
     assert raised.value.cause.parameters == {"column": "begins"}
 
@@ -222,11 +225,11 @@ def test_a_name_can_have_line_breaks() -> None:
 @pytest.mark.parametrize(
     ("names", "said"),
     [
-        ([""], "column 1 has no name"),
-        (["n", "\n" * 600], "column 2 has a name of 4200 characters"),
+        ([""], "Column 1 has no name"),
+        (["n", "\n" * 600], "Column 2 has a name of 4200 characters"),
         (["x" * 4097], "4097 characters"),
-        (["n", "n"], "columns 1 and 2 are both called 'n'"),
-        (["n", b"x"], r"column 2 is called b'x', which is not a string \(bytes\): set df.columns"),
+        (["n", "n"], "Columns 1 and 2 are both named 'n'"),
+        (["n", b"x"], r"Column 2 has the name b'x', which is of type bytes instead of a string.* df.columns"),
         (["\ud83d"], "UTF-8"),
         ([f"n{each}" for each in range(10_001)], "10001 columns"),
     ],
@@ -319,7 +322,7 @@ def test_partitions_are_joined_only_if_each_value_arrives(
         joined: Any = wanted.joined(tables)
         assert joined.column("x").to_pylist() == [*one, *other]
     else:
-        with pytest.raises(UnwritableError, match="differ between partitions"):
+        with pytest.raises(UnwritableError, match="type differs between them"):
             wanted.joined(tables)
 
 
@@ -335,7 +338,7 @@ def test_a_list_in_csv_is_written_whole() -> None:
 
 
 def test_a_csv_file_has_no_column_without_a_name() -> None:
-    with pytest.raises(UnwritableError, match="empty name"):
+    with pytest.raises(UnwritableError, match="column name is empty"):
         again(pd.DataFrame({"": [1]}), "csv")
 
 

@@ -174,7 +174,7 @@ def test_order_and_kind_of_categories_survive() -> None:
 
 def test_a_nested_dictionary_cannot_be_restricted() -> None:
     nested = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
-    with pytest.raises(UnwritableError, match="nests a dictionary"):
+    with pytest.raises(UnwritableError, match="nested dictionary-encoded type"):
         restricted(pa.table({"n": nested}), permitted(["n"]))
 
 
@@ -220,14 +220,14 @@ def test_the_index_is_no_data_unless_it_has_a_name() -> None:
 )
 def test_columns_need_names_of_their_own(frame: object) -> None:
     for output in (FREE, permitted(["a"])):
-        with pytest.raises(UnwritableError, match="called"):
+        with pytest.raises(UnwritableError, match="both named"):
             restricted(frame, output)
 
 
 def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
     frame = pd.DataFrame({"a": [1, 2], "odd": [object(), object()]})
     assert rows_of(frame, permitted(["a"])) == {"a": [1, 2]}
-    with pytest.raises(UnwritableError, match="cannot be written"):
+    with pytest.raises(UnwritableError, match="Cannot write column"):
         restricted(frame, FREE)
 
 
@@ -242,5 +242,5 @@ def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
     ],
 )
 def test_bytes_that_are_no_table_are_an_error_with_a_name(form: Format, data: bytes) -> None:
-    with pytest.raises(UnwritableError, match=f"not a {form} table"):
+    with pytest.raises(UnwritableError, match=f"(?i)not a valid {form} file"):
         parse_table(data, form, as_arrow=False)

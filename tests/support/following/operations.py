@@ -115,7 +115,7 @@ class Operations:
                 or not self.is_calm
                 or (rules.closed == "hasty" and "keep_personal" in run.said)
                 or (name == "files" and self.is_exchange_down)
-                or (name == "dbt_json" and "could not be seen before the run" in run.said)
+                or (name == "dbt_json" and "could not be detected before the run" in run.said)
             )
             oracle.expect(may_fail, "plain work fails", place, _why(run.said))
             return
@@ -423,7 +423,7 @@ class Operations:
         folder.touch()
         runs = [at.program("publish", member="institute"), at.program("carry")]
         folder.unlink()
-        is_made = runs[0].success and "partners do not get it yet" in runs[1].said
+        is_made = runs[0].success and "has not been copied to partners yet" in runs[1].said
         if not self.oracle.expect(is_made, "plain work fails", "a joint table", [run.said for run in runs]):
             return
         until_known(at.json("transition", "withdraw", agreed, member="institute")["record"])

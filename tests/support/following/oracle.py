@@ -190,7 +190,7 @@ class Oracle:
                 self.expect(not released, "a report calls a released column withheld", place, row)
                 if "personal" in row["classes_left"] and version in self.versions:
                     has_more = self.versions[version] - {"pid", "note", "code", "batch"}
-                    is_unseen = "did not see" in row["text"]
+                    is_unseen = "could not see" in row["text"]
                     self.expect(has_more or is_unseen, "a report says that a withheld class left", place, row)
 
 
