@@ -1,6 +1,7 @@
 """`comity adopt`: data from before a project was governed enter lineage, and governed steps read them."""
 
 import functools
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -186,13 +187,13 @@ async def test_data_of_before_enter_lineage_and_are_read(
         assert shown["actuations"][0]["adopted"]
         left_out = {each["asset"]: each["why"] for each in report["left_out"]}
         assert list(left_out) == ["plain/all", "plain/never", "forbidden/x", "pooled", "released"]
-        assert "columns that are not permitted: 'inst'" in left_out["released"]
+        assert "columns that the permit does not allow: 'inst'" in left_out["released"]
         # Each asset has its own reason, also if nothing of a statement is permitted.
         only = wish | {"select": "key:forbidden/x or key:pooled", "wait_s": 1.0}
         for said_of in (left_out, {e["asset"]: e["why"] for e in (await adopted(only))["left_out"]}):
             assert ["forbidden" in said_of[name] for name in ("forbidden/x", "pooled")] == [True, False]
             assert ["approv" in said_of[name] for name in ("forbidden/x", "pooled")] == [False, True]
-        with pytest.raises(ProjectError, match="'days or file' is not a selection of assets"):
+        with pytest.raises(ProjectError, match="'days or file' is not a valid asset selection"):
             adopt(wish | {"select": "plain/a, days or file"}, lambda _: None)
         again = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
         assert (again["adopted"], again["known"]) == ([], 7)
@@ -203,7 +204,7 @@ async def test_data_of_before_enter_lineage_and_are_read(
         assert said["comity/inputs_not_bound"] == ["plain/nowhere"]
         (tmp_path / "external.csv").write_text("n\n2\n")
         result = await run("plain/all")
-        assert "plain/external is not admitted" in failure(result, "plain__all")[0]
+        assert re.search(r"plain/external \(.+\) was rejected", failure(result, "plain__all")[0])
         # Adopted again, a changed source is what it is now, and data whose place is named since are bound.
         named = f'"nowhere"], metadata={{"comity/data": "{tmp_path}/external.csv"}})'
         project.write_text(project.read_text().replace('"nowhere"])', named))

@@ -167,8 +167,8 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
     assert list(first.asset_value("counted")) == ["days"]
     # Nothing of production is touched, and a function that stores data by itself does not run.
     assert not list((project / "production").iterdir())
-    assert "step sent runs on a developer's machine, and its function could replace" in errors(first)
-    assert "the rule names says names_stay (columns name)" in comity("why", "released").output
+    assert "Step sent is running on a development machine, but its function could overwrite" in errors(first)
+    assert "names_stay, from the rule names (columns name)" in comity("why", "released").output
 
     # As people run one asset in a notebook.
     @dg.asset
@@ -179,17 +179,17 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
     assert dg.materialize([alone]).success
     store = Kept(place=str(project / "production"))
     refused = dg.materialize([alone], resources={"io_manager": store}, raise_on_error=False)
-    assert "its IO manager (Kept) could replace production's data" in errors(refused)
+    assert "its IO manager (Kept) could overwrite production data" in errors(refused)
     folder = dg.FilesystemIOManager(base_dir=str(project / "production"))
     refused = dg.materialize([alone], resources={"io_manager": folder}, raise_on_error=False)
-    assert "could replace production's data" in errors(refused)
+    assert "could overwrite production data" in errors(refused)
     assert not (project / "production/alone").exists()
 
     # An error in the rules is named with its place, and nothing runs under the rules from before.
     write_rules(project, RULES + "forbid(")
     wrong = run(project)
     assert not made(wrong)
-    assert f"{project}/comity/policy.cedar:7:7: `(` is not closed" in errors(wrong)
+    assert f"{project}/comity/policy.cedar:7:7: `(` is never closed" in errors(wrong)
 
     # The next step uses the changed rules, and starts a node that has crashed.
     write_rules(project, RULES.replace("identifier", "plain"))
@@ -238,7 +238,7 @@ def test_a_project_with_partners_loads_and_starts_no_node(
     defs = with_partners(project)
     dg.Definitions.validate_loadable(defs)
     skipped = defs.resolve_sensor_def("pooling")(dg.build_sensor_context())
-    assert "a local node has no partners" in str(skipped)
+    assert "A local node has no partners" in str(skipped)
     assert not (project.parent / "state").exists()
     notebook = {"In": [], "partner_assets": partner_assets}
     monkeypatch.delenv("COMITY_LOCAL")
@@ -251,12 +251,12 @@ def test_steps_read_samples_of_partners_assets_under_rules_only(project: Path) -
     # Without rules the results lie in their real place, where made-up rows must not get.
     observed = run_with_partners(project)
     assert made(observed) == {"own"}
-    assert "write rules (comity policy template" in errors(observed)
+    assert "create a policy (`comity policy template" in errors(observed)
 
     write_rules(project)
     lacking = run_with_partners(project)
     assert made(lacking) == {"own"}
-    advice = f"put made-up rows into {project}/comity/samples/north.example/released.csv"
+    advice = f"put sample rows in {project}/comity/samples/north.example/released.csv"
     assert advice in errors(lacking)
     assert advice in " ".join(comity("why", "pooled").output.split())
     write_sample(project, "north.example")
@@ -308,7 +308,7 @@ def test_a_missing_node_is_no_sign_of_development(project: Path, monkeypatch: py
     monkeypatch.delenv("COMITY_LOCAL")
     assert chosen_place(None, project, notebook=False) is None
     assert isinstance(chosen_place(None, project, notebook=True), LocalNode)
-    assert "On your own machine, COMITY_LOCAL=1 starts" in errors(run(project))
+    assert "For local development, set COMITY_LOCAL=1" in errors(run(project))
     assert not (project.parent / "state").exists()
 
 
@@ -354,7 +354,7 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
         assert not (project.parent / "state").exists(), "definitions start no node"
         run = dagster.web.launch(Launch(job, ("released",)))
         assert dagster.run_until(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.tail()
-        assert "the rule names says names_stay" in comity("why", "released").output
+        assert "names_stay, from the rule names" in comity("why", "released").output
     finally:
         end_processes([child])
 
@@ -399,7 +399,7 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
     (project / "monthly.py").write_text(script)
     shutil.rmtree(project / "comity")
     assert (
-        "monthly_export are only known when it runs"
+        "monthly_export aren't known until it runs"
         in comity("policy", "template", "comity", "--scripts", ".").output
     )
     with step(outputs=["monthly_export"], code_root=project) as monthly:

@@ -79,7 +79,7 @@ def test_pytest_passes_on_a_machine_without_a_node(
     for name in files:
         del sys.modules[name]
     assert (status, "3 passed" in said) == (0, True), said
-    assert "comity: each governed step runs UNGOVERNED" in said
+    assert "comity: every governed step runs UNGOVERNED" in said
     # A test writes nothing where the project keeps its tables.
     assert not (tmp_path / "data").exists()
 
@@ -128,7 +128,7 @@ def test_a_run_that_dagster_launched_is_no_test(node: FakeNode, tmp_path: Path) 
             assert not execute_run(InMemoryJob(job), run, instance).success
         said = [entry.dagster_event for entry in instance.all_logs(run.run_id)]
     (failure,) = [event.step_failure_data for event in said if event is not None and event.is_step_failure]
-    assert "it is for tests" in str(failure.error)
+    assert "intended only for tests" in str(failure.error)
     assert node.calls == []
     assert list(tmp_path.iterdir()) == []
 

@@ -101,16 +101,16 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     assert done.returncode == 0, done.stdout + done.stderr
     for phrase in (
         "defs = govern(defs)",
-        "by one vote (quorum 1): clinic.example execute",
-        "is written without diagnosis",
-        "because only the columns that `keep` lists leave",
+        "with one vote (quorum 1): clinic.example execute",
+        "which are not in its `keep` allowlist: diagnosis",
+        "only the columns in the `keep` allowlist are exported",
         "released is shared with institute.example",
-        "table had only the columns `sex days`",
+        "step saw only the columns `sex days`",
         "institute.example last fetched version 2",
-        "needs an approval by somebody who holds data-protection-officer",
-        "was given the keys of 1 version under a permit",
+        "approval from someone with the data-protection-officer authority class",
+        "was given the keys for 1 version under a permit",
         "Level: re-judged",
-        "Rows that follow from the records: 5 of 5 rows (1 execute, 2 restrict, 1 approved, 1 copied)",
+        "Rows confirmed by the records: 5 of 5 rows (1 execute, 2 restrict, 1 approved, 1 copied)",
     ):
         assert phrase in done.stdout
     assert processes_naming(str(place)) == []
@@ -159,7 +159,7 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert [target["asset"] for target in report.targets] == ["institute.example/survival"]
     # As in the tests of the page: where no browser is, the officer has used the command.
     pictures = ("curves.png", "lineage.png", *(("approval.png", "result.png") if browser_program() else ()))
-    assert ("approves in the page" in " ".join(told.split())) == bool(browser_program())
+    assert ("approves in the web UI" in " ".join(told.split())) == bool(browser_program())
     for picture in pictures:
         assert (bundle.parent / picture).read_bytes().startswith(b"\x89PNG")
     assert processes_naming(str(place)) == []

@@ -132,18 +132,20 @@ in_child(run)
 def test_a_process_that_ends_early_is_named_with_its_log(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "echo one; echo no such thing >&2; exit 3")
     assert running.line(10) == b"one"
-    with pytest.raises(ProcessEndedError, match=r"a shell has ended; the end of .*/log:\n  no such thing"):
+    with pytest.raises(
+        ProcessEndedError, match=r"a shell exited unexpectedly\. Last lines of .*/log:\n  no such thing"
+    ):
         running.line(10)
 
 
 def test_silence_has_a_deadline(supervisor: Supervisor, tmp_path: Path) -> None:
     running = start(supervisor, tmp_path, "exec sleep 600")
-    with pytest.raises(ProcessEndedError, match="says nothing within"):
+    with pytest.raises(ProcessEndedError, match="produced no output within"):
         running.line(0.05)
 
 
 def test_a_program_that_does_not_end_is_ended(supervisor: Supervisor, tmp_path: Path) -> None:
-    with pytest.raises(DemoError, match="does not end within"):
+    with pytest.raises(DemoError, match="timed out after"):
         supervisor.run(["/bin/sleep", "600"], Account(), ENV, tmp_path, 0.05)
 
 
@@ -162,7 +164,7 @@ def test_a_program_has_ended_when_the_demo_has(supervisor: Supervisor, tmp_path:
 def test_nothing_starts_after_the_end(tmp_path: Path) -> None:
     supervisor = Supervisor()
     supervisor.end_all()
-    with pytest.raises(DemoError, match="ending"):
+    with pytest.raises(DemoError, match="shutting down"):
         supervisor.run(["/bin/true"], Account(), ENV, tmp_path, 1)
 
 

@@ -113,7 +113,7 @@ def test_only_what_was_taken_away_is_brought_back(tmp_path: Path) -> None:
     assert "Clinic North is back: process 4711" in out.getvalue()
     bring_back(stage)
     assert north.starts == ["north"]
-    assert "every node is running" in out.getvalue()
+    assert "All nodes are already running." in out.getvalue()
 
 
 def test_a_node_that_does_not_come_up_ends_nothing(tmp_path: Path) -> None:

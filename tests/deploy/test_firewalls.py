@@ -119,7 +119,7 @@ def admit(inviter, newcomer, others, options):
         member.open_proposal()
         sign = f"coalition sign {newcomer.member}"
         assert "--expect-key" in member.type(sign, status=2)
-        assert "not the expected one" in member.type(f"{sign} --expect-key {inviter.key}", status=2)
+        assert "does not match --expect-key" in member.type(f"{sign} --expect-key {inviter.key}", status=2)
         member.type(f"{sign} --expect-key {newcomer.key[:32]}")
     ended(joining)
     for site in (inviter, newcomer, *others):

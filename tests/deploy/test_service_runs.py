@@ -230,13 +230,13 @@ def test_a_real_systemd_starts_the_node_with_few_rights_again_when_it_died_and_n
 
     machine.run("systemctl", "start", UNIT)
     started = machine.service("StatusText", "MainPID", "User")
-    assert started["StatusText"].endswith("serves epoch 0")
+    assert started["StatusText"].endswith("is running on epoch 0")
     rights = machine.run("cat", f"/proc/{started['MainPID']}/status").splitlines()
     assert {"NoNewPrivs:\t1", "Seccomp:\t2", f"CapEff:\t{0:016x}", f"CapBnd:\t{0:016x}"} <= set(rights)
     limits = machine.run("cat", f"/proc/{started['MainPID']}/limits")
     assert re.search(r"^Max core file size +0 +0 ", limits, re.MULTILINE)
     asked = ["runuser", "-u", "comity", "--", "/opt/comity/bin/comity", "node", "status", "--home", HOME]
-    assert "a quorum is 1: quorum available" in machine.run(*asked)
+    assert "(1 required for a quorum): quorum available" in machine.run(*asked)
 
     listed = {*METRICS, *PROCESS_METRICS}
     assert len(listed) > 40

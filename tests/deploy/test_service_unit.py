@@ -174,7 +174,7 @@ def test_a_node_says_that_it_serves_lives_and_ends(place: Path, ear: socket.sock
     try:
         first = said(ear)
         assert first.splitlines()[0] == "READY=1"
-        assert re.fullmatch(r"STATUS=\S+ serves epoch 0", first.splitlines()[1])
+        assert re.fullmatch(r"STATUS=\S+ is running on epoch 0", first.splitlines()[1])
         assert process.stdout is not None
         answered = json.loads(process.stdout.readline())
         assert Path(answered["socket"]).is_socket()

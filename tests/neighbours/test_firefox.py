@@ -134,14 +134,14 @@ async def test_a_key_outlasts_a_restart_and_approves_a_step(place, tmp_path):
         asked = await ask_for_pooled(houses[NORTH])
         with firefox(tmp_path) as browser:
             await browser.enter(houses[SOUTH])
-            await browser.press("button", "Make my key")
+            await browser.press("button", "Create key")
             await browser.press("a, button", "Download")
             public = eventually(lambda: "".join(file.read_text() for file in tmp_path.glob("*.pub.json")))
         await issue(houses[SOUTH], place, json.loads(public))
         with firefox(tmp_path) as browser:
             await browser.enter(houses[SOUTH])
             await browser.press("nav a", "Waiting")
-            await browser.press("a", "Read and answer")
+            await browser.press("a", "Review and respond")
             await browser.press("#approve")
             await browser.press("#sign")
             await browser.element("#outcome", "Your approval was submitted")
@@ -175,5 +175,5 @@ async def test_an_imported_key_looks_at_a_result_and_releases_it(place, tmp_path
             assert not (await north.ask(lambda client: client.releasable(copy))).allowed
             await browser.press("button", "Approve")
             await browser.press("#sign")
-            await browser.element(".labelled", "it is approved")
+            await browser.element(".labelled", "which has been approved")
             assert (await north.ask(lambda client: client.releasable(copy))).allowed

@@ -225,7 +225,7 @@ def test_a_killed_upload_leaves_the_old_copy_and_a_withdrawal_deletes_its_parts(
     command = [sys.executable, "-c", KILLED, study.north.home, CODE, json.dumps(shared)]
     assert subprocess.run(command, check=False).returncode == -signal.SIGKILL
     assert exchange.read(f"{RELEASED}.csv", 1_000) == before
-    with pytest.raises(comity.ReadRefused, match="wanted is generation 2"):
+    with pytest.raises(comity.ReadRefused, match="the step expected generation 2"):
         rows_at_the_partner(study, shared)
     # The writer's next read makes the copy.
     copy("released", "summary", **study.of(study.north, **shared))

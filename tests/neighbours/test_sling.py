@@ -68,5 +68,7 @@ def test_a_load_is_recorded_unless_it_has_a_withheld_column(tmp_path):
             assert (version["columns"][:2], version["rows"], version["bound"]) == (["id", "ward"], rows, True)
             assert "permit=checked" in version["media_type"]
         refused = load("id,email\n1,ada@mail.example\n", "full-refresh")
-        assert (refused.returncode, "has 'email'" in refused.stderr) == (1, True), refused.stderr
+        assert (refused.returncode, "Affected columns: 'email'" in refused.stderr) == (1, True), (
+            refused.stderr
+        )
         assert node.version("listed/visits")["actuation"] == version["actuation"]

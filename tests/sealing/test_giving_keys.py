@@ -63,11 +63,11 @@ def test_a_permit_gets_its_own_inputs_and_nothing_after_an_adverse_record(here, 
     assert {each.asset for each in got} == {RELEASED}
     assert refusal(asked) == ""
     assert len(north.records("study", "share_release")) == 1
-    assert "does not name such a version" in refusal(asked, versions=(bytes.fromhex(old),))
-    assert "has not signed the request" in refusal(asked, recipient=Unwrapper().public)
-    assert "has no permit" in refusal(asked, permit=bytes(32))
+    assert "does not list the requested version" in refusal(asked, versions=(bytes.fromhex(old),))
+    assert "was not signed by the node" in refusal(asked, recipient=Unwrapper().public)
+    assert "has no valid permit" in refusal(asked, permit=bytes(32))
     assert keys_for(institute, institute.step("pooled")) == {}
-    with pytest.raises(NodeError, match=f"only {NORTH} can check"):
+    with pytest.raises(NodeError, match=f"Only {NORTH} can run checks"):
         institute.bridge.keys(KeysForm(Recipient(Unwrapper().public), to_check=asked[0][0].versions[0].hex()))
 
     # The writer's own step cannot record a version under the seal of another.
@@ -98,11 +98,11 @@ def test_a_wrong_version_a_stricter_rule_and_a_missing_release_end_the_keys(here
     assert keys_for(institute, permitted)
     here.change("study", both, SEALED, on("pooled", REFUSED))
     assert refusal(asked).startswith("permit_expired")
-    with pytest.raises(NodeError, match="rules have changed"):
+    with pytest.raises(NodeError, match="members or policies have changed"):
         keys_for(institute, permitted)
 
     here.change("study", both, SEALED + f'[[releases]]\ndata_class = "health"\nrecipients = ["{NORTH}"]\n')
-    with pytest.raises(comity.ReadRefused, match=f"{NORTH} gives no key"):
+    with pytest.raises(comity.ReadRefused, match=f"{NORTH} refused to provide the key"):
         study.pool()
     here.change("study", both, SEALED)
     assert study.pool().equals(table(2))
@@ -118,10 +118,10 @@ def test_a_step_waits_for_an_offline_writer_and_a_dismissed_member_gets_no_key(h
     study.release()
     assert study.pool().equals(table())
     north.stop()
-    with pytest.raises(comity.StepDeferred, match=f"only {NORTH} can give it") as raised:
+    with pytest.raises(comity.StepDeferred, match=f"only {NORTH} can provide it") as raised:
         study.pool(wait_max_s=0.5)
     assert (raised.value.outcome, raised.value.codes) == ("defer", ["writer_offline"])
-    assert f"at most for {NORTH}" in caplog.text
+    assert f"s for {NORTH} to provide the keys" in caplog.text
     # The writer has not voted on this permit.
     permitted = institute.step("summary", RELEASED)
     here.start(north)
@@ -180,8 +180,8 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     step = copy(RELEASED, "pooled", **study.of(institute))
     assert institute.version("pooled")["governance"]["tier"] == 2
     assert refusal(asked) == ""
-    assert "only the process that was attested" in refusal(asked, attested=bytes(64))
-    with pytest.raises(NodeError, match="only the process that was attested"):
+    assert "only to the process that was attested" in refusal(asked, attested=bytes(64))
+    with pytest.raises(NodeError, match="only to the process that was attested"):
         keys_for(institute, institute.bridge.step(step.intent))
 
 
@@ -224,5 +224,5 @@ def test_files_with_the_same_plaintext_stand_in_unless_their_version_has_ended(h
     north.comity("verification", "publish", first, "--failed")
     study.release()
     copied.write_bytes(old)
-    with pytest.raises(comity.ReadRefused, match="no key that this step has got fits it"):
+    with pytest.raises(comity.ReadRefused, match="none of this step's keys can decrypt it"):
         study.pool()

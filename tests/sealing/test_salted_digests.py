@@ -120,8 +120,8 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     assert "not salted" not in (shown := officer("show", versions[1]))
     assert "totals" not in shown
     lacks = north.bridge.releasable(ReleaseForm(versions[2], institute.name)).causes
-    assert "the approval of an officer" in lacks[0].message
-    assert "Rows shown: 3 of 3" in shown
+    assert "approval from an officer" in lacks[0].message
+    assert "Showing 3 of 3 rows" in shown
     institute.step("pooled", RELEASED)
     seen(study, versions[2])
     north.comity("audit", "--out", here.place / "report")
@@ -151,9 +151,9 @@ def test_a_partner_confirms_no_guess_at_a_result_that_waits_or_was_declined(here
     compare = ("verification", "publish", versions[1], "--file")
     assert institute.comity(*compare, copied)["outcome"] == "passed"
     assert north.comity(*compare, own, status=1)["outcome"] == "differs"
-    assert "no salt is in" in north.says(*compare, shutil.copy(copied, here.place / "alone"), status=2)
+    assert "no salt was found in" in north.says(*compare, shutil.copy(copied, here.place / "alone"), status=2)
     copied.write_bytes(guesses[0])
-    with pytest.raises(comity.ReadRefused, match="are not those that"):
+    with pytest.raises(comity.ReadRefused, match="does not match the version that"):
         partner_reads()
 
 
@@ -312,7 +312,7 @@ def test_a_step_that_knows_no_salt_is_refused_and_leaves_no_plain_digest(here):
     defs = dg.Definitions([released], resources=resources)
     govern(defs, home=north.home, purpose="study", code_root=Path(__file__).parent)
     run = dg.materialize([released], resources=resources, raise_on_error=False)
-    assert "return a table" in str(failure(run, "released"))
+    assert "Make sure that the step returns a table" in str(failure(run, "released"))
 
 
 def test_a_coalition_of_the_fourth_edition_goes_on_and_salts_after_its_upgrade(here):
@@ -323,7 +323,7 @@ def test_a_coalition_of_the_fourth_edition_goes_on_and_salts_after_its_upgrade(h
     study.release()
     assert north.version("released", "study")["digest"] == hashlib.sha256(own.read_bytes()).hexdigest()
     shown = " ".join(north.says("release", "show", "released", "--coalition", "study").split())
-    assert "every member can confirm a guess" in shown
+    assert "any member can use it to confirm a guess" in shown
     assert "comity coalition upgrade --coalition study" in shown
 
     draft = here.place / "next.toml"

@@ -77,7 +77,7 @@ def test_chunks_open_only_complete_and_in_order(order):
     data = Random(1).randbytes(2 * CHUNK)
     parts = chunked(data, bytes(24))
     assert decrypted(PATH, parts, KEY, HEADING.written(), len(data)).data == data
-    with pytest.raises(FileError, match="cut or changed"):
+    with pytest.raises(FileError, match="truncated or modified"):
         decrypted(PATH, [parts[int(number)] for number in order], KEY, HEADING.written(), 4 * CHUNK)
 
 
@@ -117,14 +117,14 @@ def test_no_changed_file_opens():
     changed += [whole[:at] + bytes([whole[at] ^ random.randrange(1, 256)]) + whole[at + 1 :] for at in places]
     changed += [MAGIC + random.randbytes(random.randrange(200)) for _ in range(500)]
     for content in changed:
-        with pytest.raises(FileError, match="cut or changed"):
+        with pytest.raises(FileError, match="truncated or modified"):
             sealed_in(PATH, content).opened(KEY)
 
 
 def test_a_file_beyond_the_limit_is_neither_written_nor_opened(monkeypatch):
     file = sealed_in(PATH, sealed(b"rows"))
     monkeypatch.setattr(sealed_files, "FILE_BYTES_MAX", 3)
-    with pytest.raises(FileError, match="partition the asset"):
+    with pytest.raises(FileError, match="Partition the asset"):
         file.opened(KEY)
-    with pytest.raises(FileError, match="partition the asset"):
+    with pytest.raises(FileError, match="Partition the asset"):
         sealed_files.Plaintext(PATH).write(b"rows")

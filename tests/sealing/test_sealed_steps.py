@@ -52,7 +52,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     assert in_clear(here.place) == []
 
     with (
-        pytest.raises(comity.ReadRefused, match="only a governed step gets its key"),
+        pytest.raises(comity.ReadRefused, match="available only to a governed step"),
         comity.step(inputs=[RELEASED], **study.of(institute)) as step,
     ):
         step.read(RELEASED)
@@ -61,7 +61,7 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
     assert in_clear(here.place) == []
     assert study.pool().equals(table())
     assert (f"{INSTITUTE}/{AUTOMATION}", "permit", 1) in study.holders()
-    assert f"{INSTITUTE}/{AUTOMATION} was given the keys of 1 version under a permit" in north.says(
+    assert f"{INSTITUTE}/{AUTOMATION} was given the keys for 1 version under a permit" in north.says(
         "uses", "released"
     )
 
@@ -80,11 +80,11 @@ def test_a_script_and_a_partner_read_ciphertext_only_under_a_permit(here):
             study.pool()
 
     with (
-        pytest.raises(comity.StepRefused, match="would write it in clear"),
+        pytest.raises(comity.StepRefused, match="would write it unencrypted"),
         comity.step(outputs=["patients"], home=north.home, store=here.place / "own.duckdb"),
     ):
         pytest.fail("the work has begun")
-    with pytest.raises(comity.StepRefused, match="before a backup holds the secret"):
+    with pytest.raises(comity.StepRefused, match="until the sealing secret has been backed up"):
         make("patients", table(), **study.of(institute))
 
 
@@ -147,19 +147,19 @@ def test_dagster_seals_graphs_and_checks_and_gives_nothing_without_the_line(here
     assert (made.success, MARKER in str(made.all_events), seen) == (True, False, [MARKER])
     assert any(".intermediate" in name for name in files(base))
     assert (f"{NORTH}/node/n1", "check", 1) in study.holders()
-    assert "only tables are sealed" in str(failure(run("drafts/text"), "drafts__text"))
-    assert "would write it in clear" in str(failure(run("drafts/own"), "drafts__own"))
+    assert "only tables can be sealed" in str(failure(run("drafts/text"), "drafts__text"))
+    assert "would write it unencrypted" in str(failure(run("drafts/own"), "drafts__own"))
     assert MARKER not in str((checked := run("drafts/typed")).all_events)
-    assert "is sealed, and the check of its type" in str(failure(checked, "drafts__typed"))
+    assert "is sealed, but the type check for" in str(failure(checked, "drafts__typed"))
     assert study.north.comity("key", "seal", base)["problems"] == []
     (base / ".intermediate/older").write_bytes(b"a pickle")
-    assert "values of graphs in clear" in study.north.says("key", "seal", base, status=1)
+    assert "unencrypted intermediate op outputs" in study.north.says("key", "seal", base, status=1)
     pickles = dg.FilesystemIOManager(base_dir=str(here.place / "pickles"))
-    assert "would write it in clear" in str(failure(run("patients", manager=pickles), "patients"))
+    assert "would write it unencrypted" in str(failure(run("patients", manager=pickles), "patients"))
     assert in_clear(here.place) == []
 
-    assert "no key of a sealed asset" in str(failure(run("released", assets()), "released.names"))
-    with pytest.raises(dg.Failure, match="only a governed step gets its key"):
+    assert "the keys for sealed assets" in str(failure(run("released", assets()), "released.names"))
+    with pytest.raises(dg.Failure, match="available only to a governed step"):
         defs.load_asset_value("patients")
 
 
@@ -208,7 +208,7 @@ def test_an_officer_sees_a_sealed_result_and_only_then_a_partner_gets_it(here):
     assert in_clear(here.place) == []
     assert study.pool().equals(table())
     north.comity("release", "withdraw", *map(str, _records(approval)), *own)
-    with pytest.raises(comity.ReadRefused, match="needs the approval"):
+    with pytest.raises(comity.ReadRefused, match="requires approval"):
         study.pool()
 
 
@@ -238,10 +238,13 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
     assert [north.comity("key", "seal", each)["changed"] for each in (own, study.shared, own)] == [2, 1, 0]
     assert in_clear(here.place) == []
     assert study.pool().equals(table(2))
-    assert "partners could then read" in north.says("key", "unseal", study.shared, status=1)
+    assert "could read it without a permit" in north.says("key", "unseal", study.shared, status=1)
 
     # A cut file holds up no other, and a file that is not the recorded version stays as it is.
-    for wrong, problem in ((MAGIC, "cut or changed"), (b"other", "not the recorded version")):
+    for wrong, problem in (
+        (MAGIC, "truncated or modified"),
+        (b"other", "does not match the recorded version"),
+    ):
         other = here.place / problem.replace(" ", "_")
         north.comity("key", "unseal", shutil.copytree(own, other))
         (other / "released.parquet").write_bytes(wrong)
@@ -263,8 +266,8 @@ def test_versions_are_sealed_in_place_survive_a_restore_and_leave_comity(here, m
 
     for secret in (north.home / "keys").glob("sealing-*"):
         secret.unlink()
-    assert "take keys/sealing-" in north.says("node", "backup", "--force", study.backup, status=2)
-    with pytest.raises(comity.StepRefused, match="missing or damaged"):
+    assert "Extract keys/sealing-" in north.says("node", "backup", "--force", study.backup, status=2)
+    with pytest.raises(comity.StepRefused, match="missing or corrupted"):
         make("released", table(4), **ours)
 
     north.stop()

@@ -62,7 +62,7 @@ def exits(here, monkeypatch):
 
 
 def assert_no_copy_is_due(*texts):
-    for words in ("sensor", "copy_approved", "next run", "nothing holds it back", "Remove the copy"):
+    for words in ("sensor", "copy_approved", "next run", "no longer blocked", "Remove the copy"):
         assert words not in " ".join(" ".join(texts).split())
 
 
@@ -83,9 +83,9 @@ def test_uses_shows_fetches_as_tables_with_the_time_of_the_last(here, monkeypatc
     assert uses["copies"][0]["at"] >= first + 100
     assert len(copy_records(study)) == 2
     text = study.north.says("uses", "released")
-    assert f"{INSTITUTE} was given the tables of 2 versions" in text
+    assert f"{INSTITUTE} was sent the tables of 2 versions" in text
     assert "keys" not in text
-    assert "got copies" not in text
+    assert "received copies" not in text
 
 
 def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits):
@@ -93,14 +93,14 @@ def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits
     officer, north = study.officer(), study.north
     study.release(1)
     approved = officer("approve", "released", "--yes")
-    assert "can fetch it" in approved
+    assert "can fetch this version" in approved
     eventually(lambda: copy_records(study))
     assert_no_copy_is_due(approved, north.says("why", "released"), north.says("release", "list"))
     assert north.comity("uses", "released")["copies"] == exits() == []
-    assert "nobody can take it back" not in north.says("release", "show", "released")
+    assert "cannot be recalled" not in north.says("release", "show", "released")
     rows, page = report(study, "before", "--template", "gdpr-30")
     assert sorted(row["outcome"] for row in rows) == ["may_fetch", "result_approved", "result_waits"]
-    assert "Rows of copies to other organizations: 0." in page
+    assert "Rows for copies sent to other organizations: 0." in page
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" not in page
 
     for _ in range(2):
@@ -108,11 +108,11 @@ def test_an_approved_result_counts_as_a_copy_only_when_it_is_fetched(here, exits
     assert sorted("permit" in record for record in copy_records(study)) == [False, True]
     (copy,) = north.comity("uses", "released")["copies"]
     assert (copy["fetched"], len(copy["approved_by"]), exits()) == (True, 1, [INSTITUTE])
-    assert "nobody can take it back" in north.says("release", "show", "released")
+    assert "cannot be recalled" in north.says("release", "show", "released")
     rows, page = report(study, "after", "--template", "gdpr-30")
     (row,) = (row for row in rows if row["outcome"] == "copied")
     assert (row["recipient"], row["classes_left"], len(row["approved_by"])) == (INSTITUTE, ["health"], 1)
-    assert f"The node of {NORTH} gave the table {NORTH}/released to a step of {INSTITUTE}." in row["text"]
+    assert f"The node at {NORTH} sent the table {NORTH}/released to a step run by {INSTITUTE}." in row["text"]
     assert f"<td>{INSTITUTE}</td><td>{NORTH}/released</td>" in page
 
 
@@ -173,7 +173,7 @@ def test_a_withdrawal_names_the_recipient_and_no_copy_to_delete(here):
     old = eventually(lambda: study.north.comity("uses", "released", "--made")["out_of_date"])[0]
     assert (old["asset"], old["had"], old["copied"]) == (f"{NORTH}/released", [INSTITUTE, NORTH], 0)
     _, page = report(study, "report", "--outcome", "copied")
-    assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>none known</td>" in page
+    assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>no known copies</td>" in page
 
 
 def test_no_copy_of_a_shared_asset_is_due_or_to_be_removed(here):

@@ -69,7 +69,7 @@ def test_excluded_member_gets_derived_data_only_after_the_printed_approval(here,
     assert try_read(study, south) == ""
     (delivery,) = eventually(lambda: study.north.comity("uses", "released")["onward"])
     assert (delivery["asset"], delivery["to"], delivery["versions"]) == (FORWARDED, SOUTH, 1)
-    assert f"{INSTITUTE} passed derived data on to {SOUTH}" in study.north.says("uses", "released")
+    assert f"{INSTITUTE} forwarded derived data to {SOUTH}" in study.north.says("uses", "released")
 
 
 @pytest.mark.parametrize("waived", ["staging", "released"])
@@ -164,7 +164,7 @@ def test_excluded_member_gets_no_pooled_answer(here):
     copy(RELEASED, "staging", **study.of(study.institute))
     pooling.offer(study.institute, south, "visits", study.institute.home / "data/staging.parquet")
     response = south.says("pool", pooling.TOTAL.format("visits"), "--wait", 1, status=None)
-    (question,) = re.findall(r"question (\w+) has no result", response)
+    (question,) = re.findall(r"Query (\w+) has no result", response)
     eventually(
         lambda: f"{NORTH} must first run" in study.institute.says("offer", "--show", question, status=None)
     )
@@ -181,7 +181,7 @@ def test_member_of_another_coalition_is_excluded_and_learns_no_owner(here):
     study.release()
     version = forward(study)
     refusal = try_read(study, east)
-    assert "holds it back" in refusal
+    assert "is withholding it" in refusal
     assert NORTH not in refusal
     assert "--to '*' --coalition study" in list_obstacles(study, version, EAST)[0]
 
@@ -211,7 +211,7 @@ def test_lost_lists_block_copies_until_the_owner_reconnects(here, loss):
         study.institute.stop()
         (study.institute.home / "partner-shares.json").write_text("{")
         here.start(study.institute)
-    assert "recipient lists this node lost" in list_obstacles(study, version)[0]
+    assert "this node lost that owner's recipient lists" in list_obstacles(study, version)[0]
     here.start(study.north)
     eventually(lambda: "must first run" in list_obstacles(study, version)[0])
 
@@ -238,7 +238,7 @@ def test_step_gets_no_rows_if_the_list_cannot_be_stored(here):
     note.mkdir()
     study.north.comity("share", "released", "--to", INSTITUTE)
     study.release()
-    with pytest.raises(comity.ReadRefused, match="could not be fetched and stored"):
+    with pytest.raises(comity.ReadRefused, match="Could not fetch and store the share terms"):
         study.read(wait_max_s=2.0)
 
 

@@ -69,12 +69,12 @@ def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
     assert "stopped sharing" in wait_until_unavailable(study)
     assert "stopped sharing" in caplog.text
     assert f"{RELEASED} is no longer shared with you" in study.institute.says("share")
-    assert "does not share" in run_project(study)
+    assert "has not shared it" in run_project(study)
 
 
 def test_asset_that_was_never_listed_gets_a_stand_in(here, caplog):
-    assert "have the writer materialize it" in run_project(shared_study(here))
-    assert f"stand-in for {RELEASED}" in caplog.text
+    assert "materialize the asset in a governed step" in run_project(shared_study(here))
+    assert f"placeholder for {RELEASED}" in caplog.text
 
 
 def test_stand_in_yields_to_an_asset_that_is_merged_in_later(tmp_path):
@@ -99,4 +99,4 @@ def test_outage_and_dismissal(here):
     for member in (study.institute, *others):
         member.comity("coalition", "join", draft)
     assert "no longer a member" in wait_until_unavailable(study)
-    assert f"{NORTH} as a member again" in run_project(study)
+    assert f"{NORTH} to rejoin the coalition" in run_project(study)

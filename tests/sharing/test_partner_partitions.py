@@ -219,18 +219,18 @@ def test_sensor_never_runs_a_partitioned_target_without_a_partition(study):
     reader = define_reader(name, DAILY)
     sensor = partner_sensor("new", watch=[f"{NORTH}/{name}"], target=[reader], home=study.institute.home)
     context = dg.build_sensor_context(definitions=define_project(study, reader, sensors=[sensor]))
-    assert "the target is partitioned" in sensor.evaluate_tick(context).skip_message
+    assert "The target is partitioned" in sensor.evaluate_tick(context).skip_message
 
 
 @pytest.mark.parametrize(
     ("keys", "definition", "mapping", "reason"),
     [
-        (["2024-02-01", "2024-02-02"], MONTHLY, None, "different periods"),
-        (["2024-02-01"], MONTHLY, None, "different periods"),
+        (["2024-02-01", "2024-02-02"], MONTHLY, None, "different time periods"),
+        (["2024-02-01"], MONTHLY, None, "different time periods"),
         (["2024-02-01-00:00"], DAILY, None, "has no partition"),
-        (["2024-02-01"], DAILY, LAST_THREE, "needs the time windows"),
+        (["2024-02-01"], DAILY, LAST_THREE, "requires the time windows"),
         (["2024-02-02"], DAILY, None, "has no partition 2024-02-01"),
-        (["p9", "p10"], DAILY, dg.LastPartitionMapping(), "order of its partitions"),
+        (["p9", "p10"], DAILY, dg.LastPartitionMapping(), "order of the upstream partitions"),
     ],
 )
 def test_unknown_partitioning_is_not_guessed(study, keys, definition, mapping, reason):

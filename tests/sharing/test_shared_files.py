@@ -34,9 +34,9 @@ def test_a_repeated_part_changes_nothing_and_a_gap_or_another_digest_is_refused(
     for offset, part, digest in ((0, DATA[:4], ""), (0, DATA[:4], ""), *[(4, DATA[4:], DIGEST)] * 2):
         files.add_part(upload(), offset, part, digest)
     assert (files.folder_of(ASSET, "") / f"1-{DIGEST}").read_bytes() == DATA
-    with pytest.raises(Refused, match="first parts are gone"):
+    with pytest.raises(Refused, match="earlier parts of the upload are missing"):
         files.add_part(upload(2), 4, DATA[4:], DIGEST)
-    with pytest.raises(Refused, match="another digest"):
+    with pytest.raises(Refused, match="digest doesn't match"):
         files.add_part(upload(2), 0, DATA[::-1], DIGEST)
     files.add_part(upload(2), 0, DATA, DIGEST)
     assert names(files) == [f"1-{DIGEST}", f"2-{DIGEST}"]
@@ -46,7 +46,7 @@ def test_only_the_seal_of_its_start_makes_a_file_sealed(tmp_path):
     files = SharedFiles(tmp_path / "shared", 10_000)
     heading = Heading(ASSET, bytes(8) + salt_of(bytes(32), ""))
     sealed = heading.written() + b"ciphertext" + ENDING.pack(bytes.fromhex(DIGEST), len(DATA))
-    with pytest.raises(Refused, match="another digest"):
+    with pytest.raises(Refused, match="digest doesn't match"):
         files.add_part(upload(start=b"\x01" * 32), 0, sealed, DIGEST)
     files.add_part(upload(), 0, sealed, DIGEST)
     assert names(files) == [f"1-{DIGEST}.sealed"]

@@ -60,8 +60,8 @@ def test_a_share_begins_with_the_next_version_and_ends_at_once(here):
     assert (error.codes, error.retryable) == (["asset_not_shared"], False)
 
     text = study.north.says("share", "released")
-    assert "Columns that leave: name, days, and any new one" in text
-    assert "begins with the next version" in text
+    assert "Exported columns: name, days, and any columns added later" in text
+    assert "starts with the next version" in text
     assert refusal(study.read).codes == ["shared_file_missing"]
     assert given(study) == []
 
@@ -90,7 +90,7 @@ def test_an_own_asset_whose_name_looks_like_a_partners_is_not_waited_for(here, t
     place = {"home": north.home, "store": tmp_path}
     make(f"{NORTH}/v2.0/orders", **place)
     error = refusal(comity.step(inputs=["v2.0/orders"], outputs=["next"], wait_max_s=1, **place).__enter__)
-    assert f"Name it with your domain: {NORTH}/v2.0/orders" in str(error)
+    assert f"Refer to it with your own domain: {NORTH}/v2.0/orders" in str(error)
     assert not error.retryable
 
 
@@ -101,10 +101,10 @@ def test_a_share_is_refused_for_strangers_patterns_and_assets_of_others(here):
         (("released", "--to", NORTH), "not a partner"),
         (("relased",), "does not cover"),
         (("*",), "pattern"),
-        ((f"{INSTITUTE}/released",), "only its writer"),
+        ((f"{INSTITUTE}/released",), "Only the member that writes an asset"),
     ):
         assert told in north.says("share", *words, status=2)
-    assert "not shared with anybody" in north.says("share", "released", "--stop", status=1)
+    assert "not shared with anyone" in north.says("share", "released", "--stop", status=1)
     assert north.comity("share") == []
 
 
@@ -116,10 +116,10 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
     assert refusal(study.read, south).codes == ["asset_not_shared"]
     assert [row.asset for row in south.bridge.partner_assets() if row.shared] == [f"{NORTH}/drafts/other"]
 
-    with pytest.raises(comity.ReadRefused, match="only under a permit"):
+    with pytest.raises(comity.ReadRefused, match="requires a permit"):
         comity.step(inputs=[RELEASED], **study.of(study.institute)).__enter__()
     permitted = study.institute.step("pooled", RELEASED)
-    with pytest.raises(NodeError, match="does not name such a version"):
+    with pytest.raises(NodeError, match="does not list the requested version"):
         share_client.fetch(study.institute.bridge, RangeForm(permitted.intent, [version, other]))
 
     # Another member's node names the institute's permit.
@@ -129,7 +129,7 @@ def test_only_a_recipient_with_a_permit_for_the_version_gets_bytes(here, monkeyp
     with monkeypatch.context() as patch:
         stolen = AskFiles(bytes.fromhex(permitted.permit), (bytes.fromhex(version),))
         patch.setattr(fetches, "file_request", lambda *arguments: request(*arguments)._replace(ask=stolen))
-        with pytest.raises(NodeError, match="another member"):
+        with pytest.raises(NodeError, match="a different member"):
             share_client.fetch(south.bridge, RangeForm(own.intent, [version]))
     assert [body.permit.hex() for body in given(study)] == [permitted.permit]
 
@@ -154,7 +154,7 @@ def test_a_changed_file_is_not_parsed(here):
     second.write_bytes(first.read_bytes())
     assert refusal(study.read).codes == ["content_changed"]
     second.write_bytes(bytes(100_000))
-    assert "sends 100,000 bytes" in str(refusal(study.read))
+    assert "is sending 100,000 bytes" in str(refusal(study.read))
 
 
 def test_the_node_keeps_two_versions_and_none_that_is_invalidated(here):
@@ -197,7 +197,7 @@ def test_a_transfer_goes_on_after_a_restart_of_the_writer_and_shows_progress(her
     after_ranges(monkeypatch, 2, lambda: here.restart(study.north))
     with caplog.at_level(logging.WARNING, "comity"):
         assert study.read(wait_max_s=30).equals(rows)
-    assert f"fetching {RELEASED}: 4 of 9 MB" in caplog.text
+    assert f"Fetching {RELEASED}: 4 of 9 MB" in caplog.text
 
 
 def test_an_absent_writer_and_a_broken_transfer_are_named_and_retryable(here, monkeypatch):
@@ -257,8 +257,8 @@ def test_a_store_that_keeps_older_rows_gets_no_file(here, caplog):
     study.release(1, asset)
     assert study.read().equals(table(1))
     study.release(2, asset)
-    assert "add an asset that reads it and returns the table" in caplog.text
-    assert "add an asset that reads it and returns the table" in study.north.says("share")
+    assert "add a downstream asset that reads the data and returns it as a table" in caplog.text
+    assert "add a downstream asset that reads the data and returns it as a table" in study.north.says("share")
     assert study.kept() == ["1"]
     assert refusal(study.read).codes == ["shared_file_missing"]
 
@@ -290,10 +290,10 @@ def test_a_preview_is_not_shared(here):
 def test_a_release_and_its_approval_decide(here, caplog):
     release = '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\napprovals = ["officer"]\n'
     study = shared_study(here, CLEAR + release)
-    assert "needs the approval of an officer" in study.north.says("share")
+    assert "requires approval from an officer" in study.north.says("share")
     study.release()
-    assert "needs the approval of an officer" in caplog.text
-    assert "needs the approval of an officer" in study.north.says("why", "released")
+    assert "requires approval from an officer" in caplog.text
+    assert "requires approval from an officer" in study.north.says("why", "released")
     error = refusal(study.read)
     assert (error.codes, given(study)) == (["fetch_refused"], [])
     study.officer()("approve", "released", "--to", INSTITUTE, "--yes")
@@ -419,8 +419,9 @@ def test_a_restored_share_waits_for_the_confirmation(here):
     study.release(2)
     error = refusal(study.read)
     assert (error.codes, "restore" in str(error)) == (["fetch_refused"], False)
-    stop = f"To stop it while the node runs: comity share released --stop --home {study.north.home}"
-    assert f"released with {INSTITUTE}. {stop}" in study.north.says("node", "restore", "--confirm")
+    output = study.north.says("node", "restore", "--confirm")
+    assert f"released, shared with {INSTITUTE}. To stop sharing" in output
+    assert f"comity share released --stop --home {study.north.home}" in output
     assert study.read().equals(table(2))
 
 
@@ -458,7 +459,7 @@ def test_workers_write_and_read_within_their_tokens(here, monkeypatch):
     assert study.read(home=None).equals(rows)
 
     intent = study.institute.step("other", RELEASED).intent
-    with study.reading(home=None) as step, pytest.raises(NodeError, match="not among the assets"):
+    with study.reading(home=None) as step, pytest.raises(NodeError, match="does not cover"):
         share_client.fetch(step._course.client, RangeForm(intent, [version]))
 
 
@@ -466,5 +467,5 @@ def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):
     study = shared_study(here, 'closed = ["outgoing"]\n' + policy({"*/**": "internal"}), shares=False)
     study.release(asset="stays")
     assert "policy review --coalition study" in study.north.says("share", "stays")
-    assert "seems to leave" in str(refusal(study.release, asset="stays"))
+    assert "looks like an export" in str(refusal(study.release, asset="stays"))
     assert study.kept() == []

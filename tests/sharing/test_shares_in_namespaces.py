@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Generator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -69,7 +70,7 @@ class Relayed(SharedStudy):
         assert isinstance(error, comity.ReadRefused), error
         assert (error.codes, error.retryable) == (["transfer_broken"], True), error
         assert any(cause in str(error) for cause in causes), error
-        assert "after 2 MB. A retry helps" in str(error)
+        assert re.search(r"\(stopped after 2 MB\).* Retry the step", str(error))
         assert not (self.institute.home / "data/pooled.parquet").exists()
 
 
@@ -121,7 +122,7 @@ def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node
         release_across_a_kill(study, rows, monkeypatch)
 
         before = study.reader_host.received()
-        with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not agreed") as refused:
+        with pytest.raises(comity.ReadRefused, match=f"{SOUTH}, which has not enabled relaying") as refused:
             study.read(wait_max_s=WITHIN_S)
         assert (refused.value.codes, refused.value.retryable) == (["relay_unwilling"], False)
         assert study.reader_host.received() - before < FILE_RANGE_BYTES // 8
@@ -134,12 +135,12 @@ def test_a_table_passes_a_willing_relay_after_a_cut_link_and_a_kill_of_each_node
         for victim in (study.north, study.relay):
             with study.half_read() as reading:
                 victim.stop()
-            study.require_broken(reading, f"the node of {NORTH} is not connected")
+            study.require_broken(reading, f"The node at {NORTH} is not connected")
             here.start(victim)
             study.until_connected()
 
         with study.half_read() as reading, network.cut(study.reader_host):
-            study.require_broken(reading, f"the node of {NORTH} is not connected")
+            study.require_broken(reading, f"The node at {NORTH} is not connected")
         study.until_connected()
 
         # A step waits for its own node, and continues.

@@ -227,7 +227,7 @@ def test_an_unknown_dagster_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     check_dagster()
     for version in ("1.11.9", "1.14.0", "2.0.0"):
         monkeypatch.setattr(dg, "__version__", version)
-        with pytest.raises(ConfigError, match=f"Dagster {version} is not known"):
+        with pytest.raises(ConfigError, match=f"does not support Dagster {version}"):
             check_dagster()
 
 
@@ -244,7 +244,7 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
             check_dagster()
     with monkeypatch.context() as other:
         other.setattr(UPathIOManager, "_get_path", lambda self: None)
-        with pytest.raises(ConfigError, match=r"has changed UPathIOManager\._get_path"):
+        with pytest.raises(ConfigError, match=r"changed internal APIs .*: UPathIOManager\._get_path"):
             check_dagster()
     with monkeypatch.context() as gone:
         gone.setattr(dg.InputContext, "__init__", lambda self: None)
@@ -261,7 +261,10 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         "DbtCliResource._cli_version",
     ):
         assert name in str(excinfo.value)
-    with pytest.raises(ConfigError, match=r"has changed dagster\._core\.events\.Gone, which"), importing():
+    with (
+        pytest.raises(ConfigError, match=r"changed internal APIs .*: dagster\._core\.events\.Gone\. "),
+        importing(),
+    ):
         exec("from dagster._core.events import Gone")  # noqa: S102
     with pytest.raises(ImportError, match="Gone"), importing():
         exec("from json import Gone")  # noqa: S102

@@ -33,16 +33,16 @@ class Project:
 
 
 ADVICE: dict[str, dict[str, Any]] = {
-    "return a pandas DataFrame or an Arrow table": {"returns": "a table"},
-    "give this asset another IO manager": {"manager": "pickles"},
-    "return a table": {"returns": "a table"},
+    "Return a pandas DataFrame or an Arrow table": {"returns": "a table"},
+    "use a different IO manager for this asset": {"manager": "pickles"},
+    "Return a table": {"returns": "a table"},
     "annotate the function with -> None": {"returns": "nothing"},
-    "name the place in the asset's metadata (comity/data)": {"place": True},
-    "allow it with govern(defs, unbound_writes='allow')": {"writes": "allow"},
-    "pass them through govern(defs)": {"governed": True},
-    "return its value": {"returns": "a table"},
+    "Specify the location in the asset's `comity/data` metadata": {"place": True},
+    "allow unverifiable outputs with govern(defs, unbound_writes='allow')": {"writes": "allow"},
+    "were not passed to govern(defs)": {"governed": True},
+    "Return the asset's value": {"returns": "a table"},
     "or a MaterializeResult": {"returns": "a result without a value"},
-    "Use another name": {"returns": "a table"},
+    "Use a different key": {"returns": "a table"},
 }
 """The advice of a message, and the reader's next action."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import sys
 import threading
 import time
@@ -150,7 +151,7 @@ def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, 
     said = north.says("why", "measured")
     assert "evidence: tpm2, tier 1" in said
     assert "software TPM" in next(line for line in said.splitlines() if "-> maker" in line)
-    assert "unwrapped the challenges of 1 other member" in said
+    assert "decrypted challenges from 1 other member" in said
     assert "The evidence is fresh." in said
     assert north.version("measured")["governance"]["tier"] == 1
     assert "device_failed" in str(failure(run(north, "measured"), "measured")), "the TPM is gone"
@@ -169,7 +170,7 @@ def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
     assert north.version("hard")["governance"]["tier"] == 2
     tpm.extend(4, bytes(32))
     assert not run(north, "hard").success
-    assert "-> platform: No publisher recognises the platform" in north.says("why", "hard")
+    assert re.search(r"-> platform: The platform \S+ does not match any published", north.says("why", "hard"))
 
 
 def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
@@ -197,7 +198,7 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     ]
 
     said = comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots").output
-    assert "written at trust tier 3, and the attested context has signed it" in said
+    assert "written at trust tier 3, and signed by the attested execution context" in said
 
     # Another process cannot write under the permit of the attested one.
     client = PatientClient(north.bridge, 0.0)
@@ -237,9 +238,9 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     with pytest.raises(NodeError):
         north.bridge.start(StartForm(bare.intent, "measured"))
     said = north.says("why", "measured")
-    assert "-> code: No publisher recognises this code with these packages." in said
-    assert f"{INSTITUTE} can recognise it" in said
-    assert ("no longer counts" in said, "decided: execute" in said, "holds until" in said) == (
+    assert "-> code: This combination of code and packages does not match any published" in said
+    assert f"{INSTITUTE} can mark this context as trusted" in said
+    assert ("no longer applies" in said, "decided: execute" in said, "is valid until" in said) == (
         True,
         False,
         False,
@@ -274,7 +275,7 @@ def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies)
     began = time.monotonic()
     assert not run(north, "fresh").success
     assert time.monotonic() - began < 15
-    assert "A coalition of one has nobody who could give a challenge." in north.says("why", "fresh")
+    assert "no other member to issue a challenge" in north.says("why", "fresh")
 
 
 def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
@@ -346,19 +347,22 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     leaf.write_bytes(MadeTpm().identity()[0])
     secret.write_bytes(made_evidence.pem(ROOT.certificate) + made_evidence.pem(b"key", label=b"PRIVATE KEY"))
     for words, message in (
-        (("publish", "--platform", DIGEST), "need --type"),
-        (("publish", "--type", "snp"), "give --platform"),
+        (("publish", "--platform", DIGEST), "require --type"),
+        (("publish", "--type", "snp"), "Use --platform"),
         (("publish", "--type", "snp", "--platform", "ab"), "64 hex digits"),
         (("publish", "--type", "snp", "--platform", DIGEST, "--firmware", "3.0"), "milan:3.0.8.115"),
         (
             ("publish", "--type", "snp", "--platform", DIGEST, "--firmware", "milna:3.0.8.115"),
             "milan:3.0.8.115",
         ),
-        (("publish", "--type", "tdx", "--platform", DIGEST, "--firmware", "tdx:9"), "has no effect"),
+        (
+            ("publish", "--type", "tdx", "--platform", DIGEST, "--firmware", "tdx:9"),
+            "--firmware does not apply",
+        ),
         (("publish", "--type", "snp", "--platform", DIGEST, "--code", DIGEST), "one --distributions"),
-        (("publish", "--type", "tpm2", "--root", leaf), "no certificate of a root"),
-        (("endorse", "--type", "tdx", here.place / "next.toml"), "has no certificate"),
-        (("endorse", "--type", "tpm2", secret), "has a private key"),
+        (("publish", "--type", "tpm2", "--root", leaf), "contain a root certificate"),
+        (("endorse", "--type", "tdx", here.place / "next.toml"), "contains no certificate"),
+        (("endorse", "--type", "tpm2", secret), "contains a private key"),
     ):
         assert message in north.comity("reference", *words, status=2)["error"]["message"]
     assert north.records("home", *RECOGNISING) == []
@@ -431,11 +435,14 @@ def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies
         PatientClient(north.bridge, 0.0).submit_step(north.form("measured"))
     assert failed.value.code == "device_failed"
     said = north.says("why", "measured")
-    assert ("waits at most 30 s for the device" in said, "gave no vote" in said) == (True, False)
+    assert ("waiting up to 30 seconds for the device" in said, "did not vote" in said) == (True, False)
     answer = north.step("measured", wait_s=5.0)
     assert answer.outcome == "execute"
     assert values[:16] in north.says("decision", "show", answer.intent, "--working")
     voted(north, "hard", context=replace(CONTEXT, image=DIGEST))
     said = north.says("why", "hard")
-    assert ("need a device: set COMITY_ATTESTER" in said, "--from-intent" in said) == (True, False)
-    assert "is the operator's word" in said
+    assert ("require attestation hardware. Set COMITY_ATTESTER" in said, "--from-intent" in said) == (
+        True,
+        False,
+    )
+    assert "is only the operator's claim" in said

@@ -78,7 +78,7 @@ def test_a_permit_that_expired_is_asked_for_again_before_the_function(node: Fake
     node.decisions = {"released": [execute, restricted(["time"])]}
     node.starts = [denied("permit_expired")]
     result = materialize(node, work.asset(), resources=work.resources)
-    assert "differs; run the step again" in failure(result, "released")[0]
+    assert "the new decision is different" in failure(result, "released")[0]
     assert work.ran == 0
 
 
@@ -117,7 +117,7 @@ def test_an_input_that_was_loaded_for_a_permit_that_lapsed_is_not_said_to_be_a_n
     result = materialize(node, patients, released, resources=work.resources)
     assert result.success == (not governed)
     if governed:
-        assert "differs; run the step again" in failure(result, "released")[0]
+        assert "the new decision is different" in failure(result, "released")[0]
 
 
 @pytest.mark.parametrize(("again", "starts"), [("ab" * 32, ["01", "02"]), ("cd" * 32, ["02", "03"])])
@@ -193,7 +193,7 @@ def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> N
     """A name that makes no file, and an obligation that this version does not know."""
     node.decisions = {"released": restricted(["time"], TermForm("watermark"))}
     node.otherwise = execute
-    for key, words in ((("..", "released"), "is not materialized"), (("released",), "watermark")):
+    for key, words in ((("..", "released"), "Cannot materialize"), (("released",), "watermark")):
         result = materialize(node, work.asset(*key), resources=work.resources)
         (step,) = {event.step_key for event in result.all_events if event.is_step_failure}
         assert words in failure(result, step or "")[0]

@@ -1,6 +1,7 @@
 """Tables that a function writes by itself, and that only `govern(defs, data=...)` names. Comity checks them."""
 
 import json
+import re
 import sqlite3
 import sys
 from contextlib import closing, contextmanager
@@ -70,15 +71,15 @@ def refusal(result):
 
 
 def cure(message):
-    return message.partition("remove their values: ")[2].partition("\n")[0].split("; ")
+    return message.partition("clear these columns with: ")[2].partition("\n")[0].split("; ")
 
 
 def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
     asset, _ = writing(warehouse, "listed/much", f"create table {{s}}.much as {ALL}")
     code, message = refusal(run(node, warehouse, asset))
     assert code == "column_not_permitted"
-    assert "the function has run" in message
-    assert f""""{warehouse.schema}"."much" has 'email'""" in message
+    assert "The function ran, but" in message
+    assert re.search(rf"""'email' in \S*"{warehouse.schema}"\."much"\.""", message)
     assert "mail.example" not in message
     assert len(warehouse.rows("much")[0]) == 4
 
@@ -112,7 +113,7 @@ def test_a_withheld_name_counts_at_any_depth(node, duck, folder, columns, more, 
     made = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
     asset, _ = writing(duck, f"{folder}/parts", made, *more, deps=["patients"])
     result = run(node, duck, patients, asset)
-    assert f"has {column!r}" in failure(result, f"{folder}__parts")[0]
+    assert f"{column!r} in " in failure(result, f"{folder}__parts")[0]
 
 
 def test_an_aggregate_passes_and_the_table_of_another_asset_is_no_child(node, warehouse):
@@ -170,13 +171,13 @@ def test_the_work_does_not_begin_if_no_look_can_confirm_the_permit(node, duck):
 
 def test_small_groups_and_a_misnamed_table_get_no_record(node, duck):
     asset, _ = writing(duck, "own/groups", f"create table {{s}}.other as {WITHOUT}")
-    assert "does not exist" in refusal(run(node, duck, asset))[1]
+    assert "Cannot find" in refusal(run(node, duck, asset))[1]
     asset, _ = writing(duck, "own/groups", f"create table {{s}}.groups as {WITHOUT}")
-    assert "min_group_rows of 'ward'" in refusal(run(node, duck, asset))[1]
+    assert "min_group_rows on 'ward'" in refusal(run(node, duck, asset))[1]
     duck.run("delete from {s}.groups where ward = 'B'")
     assert run(node, duck, writing(duck, "own/groups", "select 1")[0]).success
-    assert "it may have rows of earlier runs" in node.says("lineage", "show", "own/groups")
-    assert "saw that it keeps to the permit" in node.says("why", "own/groups")
+    assert "may contain rows from earlier runs" in node.says("lineage", "show", "own/groups")
+    assert "only checked that it complies with the permit" in node.says("why", "own/groups")
 
 
 def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
@@ -208,11 +209,11 @@ def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node
         return materialize(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
 
     message = refusal(made("listed"))[1]
-    assert "does not begin" in message
+    assert "The step was not started" in message
     assert "in sqlite3" in message
     assert refusal(made("own", unbound_writes="refuse"))[0] == "output_not_bound"
     assert made("own").success
-    assert "The record names only its columns." in node.says("lineage", "show", "own/plain")
+    assert "The record includes only its column names." in node.says("lineage", "show", "own/plain")
 
 
 def shapes(warehouse):
@@ -323,9 +324,12 @@ def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_
     assert run(node, duck, asset).success
     said = shown(node, "listed/shown", tmp_path)
     for name, text in said.items():
-        assert "and did not write it. The record names its columns and its content hash." in text, name
+        assert "but did not write it. The record includes its column names and content hash." in text, name
         assert "withh" not in text.lower() or name in ("json", "audit"), name
-    assert "does not allow the column email, and Comity saw the table without it" in said["column"]
+    assert (
+        "does not allow the column email, and Comity confirmed that the table does not contain it"
+        in said["column"]
+    )
     for name in ("json", "audit"):
         assert '"columns_withheld":[]' in said[name].replace(" ", "")
     assert node.version("listed/shown")["columns_not_allowed"] == ["email"]
@@ -345,6 +349,6 @@ def test_a_record_says_whether_comity_applied_the_permit_and_whether_it_names_co
 
     large, _ = writing(duck, "large/whole", f"create table {{s}}.whole as {WITHOUT}")
     assert run(node, duck, large, digest=False).success
-    assert "The record names only its columns." in node.says("why", "large/whole")
+    assert "The record includes only its column names." in node.says("why", "large/whole")
     small, runs = writing(duck, "own/small", "select 1")
     assert (refusal(run(node, duck, small, digest=False))[0], runs) == ("output_not_bound", [])

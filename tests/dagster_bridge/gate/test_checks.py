@@ -90,7 +90,7 @@ def test_a_blocking_check_that_failed_keeps_its_version_from_being_promoted(
     before = (tmp_path / "own" / "released.parquet").read_bytes()
     result = materialize(node, made(bad, blocking=True), resources=resources)
     text, metadata = failure(result, "released")
-    assert "its check rows_there has failed, and blocks" in text
+    assert "The blocking asset check rows_there failed" in text
     assert metadata["comity/causes"][0]["code"] == "check_failed"
     (discarded,) = node.discards
     assert [(c.code, c.parameters) for c in discarded.causes] == [("check_failed", {"check": "rows_there"})]
@@ -217,7 +217,9 @@ def evaluated(**options: Any) -> dg.AssetCheckEvaluation:
 
 def not_counted(instance: dg.DagsterInstance, result: dg.ExecuteInProcessResult) -> list[str]:
     entries = instance.all_logs(result.run_id)
-    return [e.user_message for e in entries if e.level == 30 and "does not count" in e.user_message]
+    return [
+        e.user_message for e in entries if e.level == 30 and "To have a result recorded" in e.user_message
+    ]
 
 
 def reporting(evaluation: dg.AssetCheckEvaluation, how: str, **options: Any) -> dg.AssetsDefinition:
@@ -333,7 +335,7 @@ def test_a_failure_without_a_version_gets_a_warning(node: FakeNode, form: str) -
         job = defs.resolve_job_def("run") if form == "op" else defs.resolve_implicit_global_asset_job_def()
         result = job.execute_in_process(instance=instance)
         (warning,) = not_counted(instance, result)
-    assert "Return an AssetCheckResult from an @asset_check that loads the asset" in warning
+    assert "return an AssetCheckResult from an @asset_check that loads the asset" in warning
     assert node.checks == []
 
 

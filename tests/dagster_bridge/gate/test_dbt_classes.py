@@ -93,13 +93,13 @@ async def test_no_name_reaches_an_outgoing_table(
         made = await run(FILES)
         said = "".join(capsys.readouterr())
         assert not {"lost", "kept"} & made.keys()
-        assert "its older rows have values in 'text', which a permit now withholds" in said
-        assert "its column 'name_2' may be made from the column 'name' of the class personal" in said
+        assert "existing rows contain values in column 'text', which a permit now withholds" in said
+        assert "Column 'name_2' may be derived from column 'name' with the class personal" in said
         assert [columns(each) for each in ("unpacked", "united", "looped")] == [["days"], ["beds"], ["days"]]
         assert made["out/united"]["comity/columns_withheld"] == ["label"]
         assert {name for name in made if name.startswith("closed/")} == {"closed/latest", "closed/fields"}
         assert made["closed/latest"]["comity/columns_withheld"] == ["name"]
-        assert "the withheld columns include days (if SQL here or upstream" in said
+        assert "The withheld columns include days. If SQL in this step or upstream" in said
 
         changed = FILES | {"models/today.sql": f"select label as who, beds as days from {WARDS}"}
         assert len(await run(changed, "today", "history", "out/letters")) == 3

@@ -49,7 +49,7 @@ def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: py
     }
     with running_clinic() as node:
         result = materialize(node, assets, select=["own/many", "large/allowed", "own/denied"], **given)
-        assert "set `unbound = true`" in failure(result, "study")[0]
+        assert "Set `unbound = true`" in failure(result, "study")[0]
         made = materialized(result)
         assert made.keys() == {"own/many", "large/allowed"}
         assert made["large/allowed"]["comity/content"] == "not bound"

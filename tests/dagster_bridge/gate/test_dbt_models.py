@@ -97,9 +97,9 @@ async def test_models_are_decided_and_recorded_one_by_one(
         # Refused models, and those that are made from them, are left out, and the run's log says why.
         said = capsys.readouterr().err
         assert "forbidden/secret: forbidden_class" in said
-        assert "below: it is made from clinic-north.example/forbidden/secret" in said
+        assert "below: this output depends on clinic-north.example/forbidden/secret" in said
 
-        assert "released is written without 4 rows" in said
+        assert "4 rows were filtered out of released" in said
 
         # Columns and small groups that the permit withholds are never built.
         with duckdb.connect(database) as connection:
@@ -142,7 +142,7 @@ async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path
     async with solo(place) as house:
         govern(defs, home=str(house.home.path), purpose="survival_study", wait_max_s=20.0)
         result = await run_beside(defs.assets, resources=defs.resources, selection=["patients", "released"])
-    assert "released names a column of subjects" in failure(result, "study")[0]
+    assert "released declares a subject column" in failure(result, "study")[0]
     assert not materialized(result)
 
 
@@ -167,5 +167,5 @@ def test_a_model_that_another_program_has_built_has_to_be_permitted_whole(
         assert made["released"]["comity/inputs_not_bound"] == ["patients"]
         assert "comity/inputs_not_bound" not in made["survival"]
     else:
-        assert "may be written only in part" in failure(result, "dbt_cloud")[0]
+        assert "The permit allows only part of" in failure(result, "dbt_cloud")[0]
         assert not made

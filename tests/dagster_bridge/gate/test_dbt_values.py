@@ -128,7 +128,7 @@ async def test_models_get_replaced_values_and_follow_the_list(
         lineage = json.dumps(await house.ask(lambda client: client.lineage("released/table"), "reader"))
         assert listed["plain/withdrawals"]["comity/record"] in lineage
         assert "materialized as view. Set materialized='table'" in said
-        assert "The table is emptied" in said
+        assert "table is now empty" in said
         assert rows(connect, "main_released.hooked") == []
 
         # Patient 1 withdraws, and patient 4 consents again. The incremental model would keep patient 1.
@@ -137,7 +137,7 @@ async def test_models_get_replaced_values_and_follow_the_list(
         assert list(await run("released/table", "released/growing")) == ["released/table"]
         assert [row[1] for row in rows(connect, 'main_released."table"')] == ["1970", "1990"]
         said += "".join(capsys.readouterr())
-        assert "Run it with --full-refresh" in said
+        assert "Run dbt with --full-refresh to rebuild it" in said
 
     require_no_trace(key, said, manifest.parents[1])
 

@@ -44,11 +44,11 @@ def test_no_record_names_an_older_source_than_a_view_shows(tmp_path, monkeypatch
     with running_clinic() as node:
         assert run("base", "near", "far", "size").success
         assert run("mart").success
-        assert "this step makes own/base" in failure(run("base", "mart"), "study")[0]
+        assert "this step rematerializes its source own/base" in failure(run("base", "mart"), "study")[0]
         base = materialized(run("base"))["own/base"]["comity/record"]
         text, metadata = failure(run("mart"), "study")
         assert "own/far is a view" in text
-        assert "own/base has another version" in text
+        assert "own/base has changed since the view was recorded" in text
         assert metadata["comity/causes"][0]["code"] == "content_changed"
         # The hash shows that this view has the recorded rows.
         assert run("total").success

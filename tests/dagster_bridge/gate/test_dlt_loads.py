@@ -1,5 +1,6 @@
 """Real loads of dlt, whose tables `govern(defs, data=...)` names."""
 
+import re
 from contextlib import closing
 from functools import partial
 
@@ -84,14 +85,14 @@ def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
     run = partial(materialize, node, resources={"loader": DagsterDltResource()}, data=tables)
 
     message, _ = failure(run([assets(has_logins=True)]), "desk")
-    assert "the function has run" in message
-    assert "__comments\" has 'author__login'" in message
+    assert "The function ran, but" in message
+    assert re.search(r"'author__login' in \S+__comments\"", message)
     assert ("_staging" in message) == (disposition == "merge")
     # The error names the first table, and the run's log the other one.
     for _ in tables:
         message, _ = failure(run([assets(has_logins=False)]), "desk")
-        assert "does not begin" in message
-        warehouse.run(*message.partition("remove their values: ")[2].partition("\n")[0].split("; "))
+        assert "Cannot start materializing" in message
+        warehouse.run(*message.partition("clear these columns with: ")[2].partition("\n")[0].split("; "))
     assert set(materialized(run([assets(has_logins=False)]))) == set(tables)
 
     version = node.version("dlt_desk_tickets")

@@ -265,7 +265,7 @@ def test_a_query_without_a_policy_is_written_whole_and_needs_a_table(project):
         project.succeeds(asset("out/export", everything))
     assert len(project.sql("from s.export")[0]) == 4
     result = project.run(asset("out/export", everything), data={"patients": project.table})
-    assert "nobody has named its table" in failure(result, "out__export")[0]
+    assert "no target table is configured" in failure(result, "out__export")[0]
 
 
 # Partitions
@@ -433,7 +433,7 @@ def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project)
 
     project.succeeds()
     result = project.run(asset("out/lax", renamed, deps=[]), select=["out/lax"])
-    assert "reads the table of patients, which is not an input" in failure(result, "out__lax")[0]
+    assert "not a declared input. Add patients to `deps`" in failure(result, "out__lax")[0]
     assert ("lax",) not in project.sql("show tables from s")
 
 

@@ -50,9 +50,9 @@ async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(p
         errors = {each.step_key: each.step_failure_data.error for each in result.get_step_failure_events()}
         said = errors["plain__mean"].cause.message
         assert said.startswith("KeyError: ")
-        assert "Comity: the input released lacks the columns age, inst, meal_cal, nickname: " in said
+        assert "Comity: Input released is missing the columns age, inst, meal_cal, nickname: " in said
         assert "[quasi-identifiers]" in said or "the rule quasi-identifiers" in said
-        assert "neither its definition nor a policy names nickname" in said
+        assert "neither the asset definition nor a policy lists nickname" in said
         # Nothing was withheld from the input of this step.
         assert "Comity" not in errors["plain__broken"].cause.message
 
@@ -61,9 +61,9 @@ async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(p
         assert "plain/mean failed after it was permitted: " in text
         assert "Failed in your code location at " in text
         assert (
-            "step plain__mean ended with KeyError after it had read restricted data. released lacks" in text
+            "Step plain__mean failed with KeyError after reading restricted data. released is missing" in text
         )
-        assert "plain__broken ended" not in text
+        assert "Step plain__broken failed" not in text
         # The steps come in their order, although the run has asked for them within a second.
         steps = [text.index(f", step {name}, ") for name in ("patients", "released", "plain__mean")]
         assert steps == sorted(steps)

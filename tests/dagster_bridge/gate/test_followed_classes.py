@@ -35,7 +35,7 @@ ENTRIES = (AssetRule("*/patients", "health", LISTED), AssetRule("*/out/**", "out
 POLICY = policy_body(
     RULES, assets=(*ENTRIES, AssetRule("*/**", "internal")), sentences={"stays": "Names stay here."}
 )
-FROM_PATIENTS = f"Names stay here. (class personal, from {NORTH}/patients)"
+FROM_PATIENTS = f"Names stay here. (class personal, inherited from {NORTH}/patients)"
 
 
 async def typed(home: Path, line: str) -> str:
@@ -94,14 +94,14 @@ async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Pat
         resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
         result = await run_beside(parts, resources=resources)
         assert got == {"declared": ["days"], "undeclared": ["days", "email", "weeks"]}
-        assert "a str is not a table" in failure(result, "out__letter")[0]
+        assert "a str instead of a table" in failure(result, "out__letter")[0]
         assert FROM_PATIENTS in await typed(home, "why out/declared.who")
         intent = materialized(result)["renamed"]["comity/intent"]
-        assert "column town, classed personal column who, made from NAME" in await typed(
+        assert "column town, class personal column who, derived from NAME" in await typed(
             home, f"intent show {intent}"
         )
         said = await typed(home, "why out/undeclared")
-        assert "all columns but those of a withheld class" in said
+        assert "all columns except those in a withheld class" in said
         assert f"from {NORTH}/patients, {NORTH}/renamed)" in said
         assert FROM_PATIENTS in await typed(home, "intent explain --asset out/new --input cleaned")
 
@@ -122,10 +122,10 @@ async def test_the_report_of_an_observation_names_what_is_left_open(place: Path)
         assert (await run_beside(parts)).success
         said = await typed(home, "observe report")
         assert (
-            f"{NORTH}/cleaned: no pattern matches it, so the classes that it has from {NORTH}/patients"
+            f"{NORTH}/cleaned: no policy pattern matches this asset, so column classes inherited from {NORTH}/patients"
             in said
         )
-        assert f"{NORTH}/renamed: no class reaches email (looks like" in said
+        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in said
 
 
 async def test_classes_follow_under_observation(place: Path) -> None:
@@ -136,7 +136,7 @@ async def test_classes_follow_under_observation(place: Path) -> None:
         assert (await run_beside(parts)).success
         said = await typed(home, "observe report")
         assert f"{FROM_PATIENTS} [stays] (columns who)" in said
-        assert f"{NORTH}/renamed: no class reaches email (looks like" in said
+        assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in said
 
 
 FILES = {

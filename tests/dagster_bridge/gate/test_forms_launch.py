@@ -252,11 +252,12 @@ def test_a_value_that_is_no_table_is_refused_before_the_work_if_something_is_wit
 
     resources = {"io_manager": dg.mem_io_manager}
     text, metadata = failure(materialize(study.node, released, resources=resources), "released")
-    assert "may be written only in part, and a dict is not a table" in text
+    assert "The permit allows only part of" in text
+    assert "a dict instead of a table" in text
     assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
     assert study.ran == []
     text, _ = failure(materialize(study.node, untyped, resources=resources), "released")
-    assert "a dict is not a table" in text
+    assert "a dict instead of a table" in text
     assert study.node.actuations == []
 
 
@@ -280,7 +281,7 @@ def test_a_function_that_returns_nothing_is_recorded_without_content(study: Stud
     # The coalition's rules are those of a release whose records cannot say it.
     study.node.otherwise = lambda form: replace(execute(form), records_unbound=False)
     text, _ = failure(materialize(study.node, writes_itself(), **options), "released")
-    assert "its function, which returns no value, does not say where the data are stored" in text
+    assert "its function (which returns no value) does not report where the data is stored" in text
     assert study.ran == []
     result = materialize(study.node, writes_itself(), unbound_writes="allow", **options)
     assert materialized(result)["released"]["comity/content"] == "not bound"
@@ -405,7 +406,7 @@ def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) ->
     def lazy() -> dg.Definitions:
         return dg.Definitions(assets=[study.asset()])
 
-    with pytest.raises(ConfigError, match=r"inside of its function: return govern\(defs\)"):
+    with pytest.raises(ConfigError, match=r"inside the decorated function: return govern\(defs\)"):
         govern(lazy)
 
 

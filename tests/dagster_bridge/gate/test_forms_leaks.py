@@ -261,7 +261,7 @@ def test_a_type_that_reports_on_values_does_not_go_with_a_restriction(node: Fake
         return released
 
     text, metadata = failure(run(node, tmp_path, of_type()), "released")
-    assert "the check of its type People would report on the whole" in text
+    assert "the type check for People would report on all of its data" in text
     assert metadata["comity/causes"][0]["code"] == "type_reports_values"
     assert ran == []
     assert SECRET in said(run(node, tmp_path, of_type(), decide=execute))
@@ -283,7 +283,7 @@ def test_a_failure_names_the_column_and_shows_no_value(node: FakeNode, tmp_path:
     result = run(node, tmp_path, released, decide=restricted(["time"], groups))
     text, metadata = failure(result, "released")
     column = "name" if kind == "mixed" else "time"
-    assert f"column '{column}' cannot be written: it holds values of types" in text
+    assert f"Cannot write column '{column}', because no Arrow type can represent" in text
     assert metadata["comity/causes"][0]["code"] == "column_not_writable"
     assert SECRET not in said(result)
     assert not list(tmp_path.rglob("*.parquet"))
@@ -298,7 +298,7 @@ def test_a_table_that_a_format_cannot_hold_shows_no_value(node: FakeNode, tmp_pa
     assert run(node, tmp_path, released, decide=execute).success
     result = run(node, tmp_path, unions, decide=execute)
     assert (
-        "'time' cannot be written to a parquet file: its type is sparse_union"
+        "Cannot write column 'time' to a parquet file, because its type is sparse_union"
         in failure(result, "released")[0]
     )
     assert SECRET not in said(result)
@@ -317,7 +317,7 @@ def test_a_field_inside_of_a_permitted_column_is_not_let_through(
 ) -> None:
     released = arrow_asset(pa.table({"time": NESTED[kind], "name": [SECRET]}))
     text, metadata = failure(run(node, tmp_path, released), "released")
-    assert "column 'time' holds fields of its own" in text
+    assert "Column 'time' contains nested fields" in text
     assert metadata["comity/causes"][0]["code"] == "column_not_restrictable"
     assert not list(tmp_path.rglob("*.parquet"))
 

@@ -3,6 +3,7 @@
 Each form makes `released`, or several assets, from the governed table `patients`.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -433,7 +434,7 @@ def test_no_form_parses_an_input_that_is_not_admitted(
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = bench.run()
     text, metadata = failure(result, unit(result))
-    assert "patients is not admitted: the bytes are not those that were made" in text
+    assert re.search(r"patients \(.+\) was rejected: the bytes are not those that were made", text)
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
     assert not any(event.is_step_up_for_retry for event in result.all_events)
     assert (bench.ran, bench.files(), parsed) == ([], [], [])

@@ -1,5 +1,6 @@
 """Every way to read a governed asset: verified before it is parsed, or refused before anything is loaded."""
 
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -116,7 +117,7 @@ def test_what_another_io_manager_loads_must_have_a_record(
     result = materialize(node, made, *form(made), resources=resources)
     step = next(event.step_key or "" for event in result.all_events if event.is_step_failure)
     text, metadata = failure(result, step)
-    assert "released is not admitted: nothing vouches for it" in text
+    assert re.search(r"released \(.+\) was rejected: nothing vouches for it", text)
     assert metadata["comity/causes"][0]["code"] == "lineage_missing"
     assert loads.names != []
     assert not any(event.is_step_up_for_retry for event in result.all_events)
@@ -223,7 +224,7 @@ def test_what_a_function_loads_without_having_stated_it_is_verified(node: FakeNo
         return job.execute_in_process(asset_selection=[report.key], raise_on_error=False)
 
     text, metadata = failure(run(), "report")
-    assert "released is not admitted" in text
+    assert re.search(r"released \(.+\) was rejected", text)
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
     assert got == []
     # The node's list says that nobody governs it.

@@ -152,14 +152,14 @@ def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(
     assert here.read() == [2, 3]
 
     shutil.copy(*here.stored.files()[-2:])
-    assert "are not those that" in here.read()
+    assert "does not match the version that" in here.read()
 
 
 @by("delta", "polars")
 def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
     here = project("own/years")
     here.stored.write(visits(1))
-    assert "has the type date32[day] in the column 'born'" in here.write(visits(2))
+    assert "stores column 'born' as date32[day]" in here.write(visits(2))
     assert not here.has_run
     assert (
         here.write(visits(2), overwrite_schema=True, delta_write_options={"schema_mode": "overwrite"}) == ""
@@ -175,16 +175,16 @@ def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
     here = project("own/several")
     here.stored.write(visits())
     assert here.write(visits(1, 2, 3)) == ""
-    assert "replaces the column 'email', the key of the merge" in upsert(here, visits(1, 2), "email")
+    assert "masks the merge key 'email'" in upsert(here, visits(1, 2), "email")
     assert not here.has_run
-    assert "by min_group_rows" in upsert(here, visits(2, 3, ward="B"), "id")
+    assert "with min_group_rows" in upsert(here, visits(2, 3, ward="B"), "id")
     assert upsert(here, visits(3, 4, ward="B"), "id") == ""
     assert here.stored.column("ward") == ["A", "A", "B", "B"]
 
     here = project("withheld")
     here.stored.write(visits(1))
-    assert "withholds the column 'email', the key of the merge" in upsert(here, visits(1), "email")
-    assert "would keep old rows" in here.write(visits(2), late={"write_mode": "append"})
+    assert "withholds the merge key 'email'" in upsert(here, visits(1), "email")
+    assert "would keep existing rows" in here.write(visits(2), late={"write_mode": "append"})
     assert here.stored.column("id") == [1]
     assert (here.write(visits(1, 2)), upsert(here, visits(2, 3, ward="B"), "id")) == ("", "")
     assert here.stored.column("ward") == ["A", "B", "B"]
@@ -195,7 +195,7 @@ def test_a_step_warns_if_rows_of_subjects_are_counted(node, tmp_path, caplog):
         node, outputs=[comity.Asset(name := asset_in("own/several"), store=tmp_path, subject="id")]
     ) as block:
         block.write(name, visits(1, 1))
-    assert "so a group can be one person. Add `distinct=id` to the rule." in caplog.text
+    assert "could consist of a single person. Add `distinct=id` to the rule." in caplog.text
 
 
 @by("iceberg")
@@ -205,7 +205,7 @@ def test_each_append_has_enough_persons_and_a_merge_has_to_see_them(project):
     assert here.write(pa.concat_tables([visits(4, 4), visits(5, 6, ward="C")]), "append") == ""
     assert here.stored.column("ward") == ["B", "B", "C", "C"]
     said = here.write(visits(2, 3), "upsert", upsert_options={"join_cols": ["id"]})
-    assert ("the permit replaces the column 'email'" in said, here.has_run) == (True, False)
+    assert ("the permit masks column 'email'" in said, here.has_run) == (True, False)
 
 
 @by("delta", "iceberg", "polars")
@@ -230,7 +230,7 @@ def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
     here = project("withheld")
     here.stored.write(visits(1))
     assert here.write(visits(2)) == ""
-    assert "are not those that" in here.read(version=0)
+    assert "does not match the version that" in here.read(version=0)
 
 
 @by("polars")
@@ -243,7 +243,7 @@ def test_a_table_that_changes_after_the_verification_is_not_handed_over(project)
     here = project("own/plain")
     assert here.write(visits(1)) == ""
     here.manager = Overtaken(base_dir=here.manager.base_dir)
-    assert "has changed while" in here.read()
+    assert "detected a change" in here.read()
 
 
 def adopt(here, monkeypatch):
@@ -269,7 +269,7 @@ def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkey
     assert [each["content"] for each in adopt(here, monkeypatch)["adopted"]] == ["bound"]
     assert here.read() == [1, 2, 13, 14]
     here.stored.write(visits(5))
-    assert "that the permit replaces" in adopt(here, monkeypatch)["left_out"][0]["why"]
+    assert "have not been replaced" in adopt(here, monkeypatch)["left_out"][0]["why"]
 
 
 @by("iceberg")
@@ -285,7 +285,7 @@ def test_neither_a_step_nor_adoption_takes_files_with_a_dropped_column(project, 
 def test_rows_of_another_partition_get_no_record(project):
     here = project("withheld")
     here.partition_by("ward", dg.StaticPartitionsDefinition(["A", "B"]))
-    assert "rows of no partition" in here.write(visits(1), "append", partition="B")
+    assert "outside this run's partitions" in here.write(visits(1), "append", partition="B")
     assert not here.stored.files()
 
 
@@ -293,7 +293,7 @@ def test_rows_of_another_partition_get_no_record(project):
 def test_a_write_that_the_library_ignores_gets_no_record(project):
     here = project("own/plain")
     assert not here.write(visits(1))
-    assert "which has no new file" in here.write(visits(2), "ignore")
+    assert "The table has no new files" in here.write(visits(2), "ignore")
 
 
 @pytest.mark.parametrize(
@@ -306,8 +306,8 @@ def test_a_lazy_value_that_leaves_no_new_file_gets_a_record_only_without_rows(pr
     here.kind = kind
     assert not here.write(visits(1))
     text = here.write(visits(2, 3), "ignore")
-    assert "rows that the step has written: 2" in text
-    assert "which has no new file" in text
+    assert "The step wrote 2 rows" in text
+    assert "The table has no new files" in text
     assert not here.write(visits(), "append")
     assert not here.write(visits(4), "append")
     assert here.stored.column("id") == [1, 4]
@@ -377,4 +377,4 @@ def test_a_list_that_no_row_can_show_survives_a_compaction_and_no_other_change(p
     assert here.write(visits(4), "append") == ""
     table = here.stored.table()
     here.stored.write(table.set_column(0, "id", pa.array([1, 2, 3])), "overwrite")
-    assert "nobody can tell" in adopt(here, monkeypatch)["left_out"][0]["why"]
+    assert "cannot check whether the existing rows satisfy" in adopt(here, monkeypatch)["left_out"][0]["why"]

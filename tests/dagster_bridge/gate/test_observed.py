@@ -82,7 +82,7 @@ async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_obse
             said = await trio.to_thread.run_sync(call)
             return said.output + said.errors
 
-        assert "no policy covers clinic-north.example/relesed" in await typed("observe end relesed")
+        assert "No policy covers clinic-north.example/relesed" in await typed("observe end relesed")
         await typed("observe start '*/**'")
         parts = project()
         govern(dg.Definitions(assets=parts), home=home, purpose="survival_study")

@@ -47,14 +47,14 @@ def raising(status: int, *problem: str) -> Callable[[object], NoReturn]:
 @pytest.mark.quick
 def test_a_reason_without_a_sentence_names_its_rule() -> None:
     answer = StepAnswer(intent="", outcome="refuse", causes=[TermForm("marketing", rule="no-ads")])
-    assert "is refused: the rule no-ads says marketing" in str(not_permitted("released", answer, 0, ""))
+    assert "was refused: marketing, from the rule no-ads" in str(not_permitted("released", answer, 0, ""))
 
 
 def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:
     node.otherwise = refused
     result = materialize(node, asset())
     text, metadata = failure(result, "released")
-    assert text.startswith("Comity: step released is refused: the purpose is not allowed (intent 72656c")
+    assert text.startswith("Comity: Step released was refused: the purpose is not allowed (intent 72656c")
     assert metadata["comity/outcome"] == "refuse"
     assert len(metadata["comity/intent"]) == 64
     assert metadata["comity/causes"] == [
@@ -76,9 +76,9 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     node.otherwise = deferred
     result = materialize(node, asset())
     text, metadata = failure(result, "released")
-    assert "needs: an approval by health/dpo (intent 72656c65617365" in text
+    assert "waiting for an approval by health/dpo (intent 72656c65617365" in text
     assert "re-execute the run from the failed step in Dagster" in text
-    assert "If a run materializes the inputs again, it needs new approvals" in text
+    assert "a run that rematerializes the inputs needs new approvals" in text
     assert metadata["comity/outcome"] == "defer"
     assert metadata["comity/needs"][0]["parameters"] == {"class": "health/dpo"}
     assert not any(event.is_step_up_for_retry for event in result.all_events)
@@ -96,11 +96,11 @@ def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
 
 @pytest.mark.quick
 def test_a_step_whose_code_has_passed_no_preview_does_not_wait(node: FakeNode) -> None:
-    needs = [TermForm("tier", {"at_least": 1}, message="an execution context of tier 1 or above")]
+    needs = [TermForm("tier", {"at_least": 1}, message="a runtime with trust tier 1 or higher")]
     node.otherwise = lambda form: replace(deferred(form), needs=needs)
     result = materialize(node, asset(), wait_max_s=30.0)
     text, _ = failure(result, "released")
-    assert re.search(r"deferred after waiting \d s; it needs: an execution context", text)
+    assert re.search(r"deferred after \d s\. It is waiting for a runtime", text)
     assert [where for where, _ in node.calls if where.startswith("/v1/steps/:")] == []
 
 
@@ -131,7 +131,7 @@ def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> N
     node.otherwise = held
     text, metadata = failure(dg.materialize([made], raise_on_error=False), "released")
     assert metadata["comity/outcome"] == "held"
-    assert "it needs: votes: no quorum is reachable" in text
+    assert "waiting for a quorum of members to become reachable" in text
     assert clock.pauses == sorted(clock.pauses[:-1]) + clock.pauses[-1:]
     assert sum(clock.pauses) == pytest.approx(10.0)
     assert len(clock.pauses) < 10
@@ -147,7 +147,7 @@ def test_a_step_waits_an_hour_at_most(node: FakeNode, wait_max_s: float) -> None
 def test_without_a_node_nothing_runs_and_the_step_says_how_to_start_it(home: Path) -> None:
     result = materialize(FakeNode(home), asset())
     text, metadata = failure(result, "released")
-    assert f"no Comity node listens on {home}/node.sock" in text
+    assert f"No Comity node is listening on {home}/node.sock" in text
     assert f"comity node start --home {home}" in metadata["comity/hint"]
     assert metadata["comity/outcome"] == "unavailable"
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
@@ -172,7 +172,7 @@ def test_an_error_of_the_node_fails_closed(node: FakeNode, status: int, code: st
 def test_a_home_without_a_token_says_which_file_is_missing(home: Path) -> None:
     (home / "tokens" / "bridge").unlink()
     text, _ = failure(materialize(FakeNode(home), asset()), "released")
-    assert f"the token {home}/tokens/bridge cannot be read" in text
+    assert f"Cannot read the token file {home}/tokens/bridge" in text
 
 
 @pytest.mark.quick
@@ -180,7 +180,7 @@ def test_no_home_at_all_says_what_to_set() -> None:
     made = asset()
     govern(dg.Definitions(assets=[made]), wait_max_s=0.0)
     result = dg.materialize([made], raise_on_error=False)
-    assert "set COMITY_HOME" in failure(result, "released")[0]
+    assert "Set COMITY_HOME" in failure(result, "released")[0]
 
 
 def test_the_home_may_come_from_the_environment(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +199,7 @@ def test_an_expired_permit_is_asked_for_again_once(node: FakeNode) -> None:
     assert len(node.steps) == 2
     node.starts = [expired, expired]
     text, metadata = failure(materialize(node, asset()), "released")
-    assert "may not start: the permit expired" in text
+    assert re.search(r"Cannot start materializing \S*released: the permit expired", text)
     assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
@@ -209,7 +209,7 @@ def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> N
         node.decisions = {"released": [execute, changed]}
         node.starts = [expired]
         text, metadata = failure(materialize(node, asset()), "released")
-        assert "differs; run the step again" in text
+        assert "the new decision is different" in text
         assert metadata["comity/causes"][0]["code"] == "permit_expired"
 
 
@@ -223,7 +223,7 @@ def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_sti
     node.otherwise = raising(status, code, "something is missing", "make it first")
     result = materialize(node, asset())
     text, metadata = failure(result, "released")
-    assert text == "Comity: step released cannot be asked for: something is missing (make it first)"
+    assert text == "Comity: Cannot request a permit for step released: something is missing (make it first)"
     assert (metadata["comity/causes"][0]["code"], metadata["comity/outcome"]) == (code, outcome)
     assert sum(event.is_step_up_for_retry for event in result.all_events) == retries
     assert [form.codes for form in node.said("/v1/refusals", RefusalForm)] == [[code]]
@@ -259,7 +259,7 @@ def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(
 
     node.otherwise = restricted(["time", "sex"])
     text, metadata = failure(materialize(node, released), "released")
-    assert "may be written only in part" in text
+    assert "The permit allows only part of" in text
     assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
     assert ran == []
 
@@ -270,7 +270,7 @@ def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path:
     defs = dg.Definitions(assets=[made])
     for _ in range(2):
         assert govern(defs, home=node.home, ticket=ticket, unbound_writes="allow") is defs
-    with fake_home() as other, pytest.raises(ConfigError, match="governed already"):
+    with fake_home() as other, pytest.raises(ConfigError, match="already governed"):
         govern(defs, home=other, ticket=ticket, unbound_writes="allow")
     ticket.write_bytes(b"signed")
     node.otherwise = execute
@@ -297,7 +297,7 @@ def test_a_step_that_runs_again_after_a_retry_asks_again(node: FakeNode) -> None
 @pytest.mark.quick
 @pytest.mark.parametrize("option", ["unbound_reads", "unbound_writes"])
 def test_a_word_that_is_no_permission_is_none(node: FakeNode, option: str) -> None:
-    with pytest.raises(ConfigError, match=f"{option} is 'alow'"):
+    with pytest.raises(ConfigError, match=f"Invalid value 'alow' for {option}"):
         govern(dg.Definitions(assets=[asset()]), home=node.home, **{option: "alow"})
 
 

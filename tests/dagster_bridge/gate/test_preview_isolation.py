@@ -236,7 +236,7 @@ def test_preview_check_neither_blocks_nor_unblocks_production(project: Project) 
 def test_python_step_in_a_branch_deployment_does_not_write_an_uncovered_asset() -> None:
     with (
         environment(BRANCH),
-        pytest.raises(StepRefused, match="no policy covers"),
+        pytest.raises(StepRefused, match="No policy covers"),
         comity.step(outputs=["uncovered"], store="data"),
     ):
         pytest.fail("the block ran")

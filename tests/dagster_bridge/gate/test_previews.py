@@ -41,19 +41,19 @@ def test_the_environment_names_the_preview(variables: dict[str, str], realm: str
 
 @pytest.mark.parametrize("name", ["../production", "production/x", "Ä", " ", "a/b"])
 def test_a_wrong_name_is_never_production(name: str) -> None:
-    with pytest.raises(ConfigError, match="is not the name of a preview"):
+    with pytest.raises(ConfigError, match="Invalid preview name"):
         preview_of({"COMITY_PREVIEW": name})
-    with pytest.raises(ConfigError, match="is not the name of a preview"):
+    with pytest.raises(ConfigError, match="Invalid preview name"):
         preview_of({"DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT": "1"})
 
 
 def test_an_empty_variable_is_not_production(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job of the CI may set it from a variable that has no value."""
-    with pytest.raises(ConfigError, match="COMITY_PREVIEW is set, and is empty"):
+    with pytest.raises(ConfigError, match="COMITY_PREVIEW is set but empty"):
         preview_of({"COMITY_PREVIEW": ""})
     assert preview_of({**CLOUD, "COMITY_PREVIEW": ""}) == "preview/feature-new-table"
     monkeypatch.setenv("COMITY_TICKET", "")
-    with pytest.raises(ConfigError, match="COMITY_TICKET is set, and is empty"):
+    with pytest.raises(ConfigError, match="COMITY_TICKET is set but empty"):
         govern(dg.Definitions())
 
 
@@ -87,7 +87,7 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
         if not succeeds:
             for name in ("plain", "by_itself"):
                 said, _ = failure(result, name)
-                assert "in the place of production's data" in said
+                assert "would overwrite production data" in said
     assert {form.credential for form in node.steps} == {"preview/pr-12"}
     # No policy covers these, so the node does not say where their data belong.
     node.otherwise = lambda _: StepAnswer("", "ungoverned", governed_inputs=[])
@@ -101,8 +101,8 @@ def test_a_preview_does_not_write_into_stores_of_the_project(
     node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
     governed = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), home=str(node.home))}
     result = dagster_runs.materialize(node, *project(), resources=governed)
-    assert "would put it in the place of production's data" in failure(result, "plain")[0]
-    with pytest.raises(ConfigError, match="preview_writes is 'yes'"):
+    assert "would overwrite production data" in failure(result, "plain")[0]
+    with pytest.raises(ConfigError, match="Invalid value 'yes' for preview_writes"):
         govern(dg.Definitions(), home=node.home, preview_writes="yes")
 
 
@@ -186,9 +186,9 @@ def only_ops() -> None:
     ("made", "names"),
     [
         (no_table, "PickledObjectFilesystemIOManager"),
-        (without_annotation, "its function, which returns no value,"),
-        (with_result, "its function, which returns no value,"),
-        (several, "its function, which returns no value,"),
+        (without_annotation, "its function (which returns no value)"),
+        (with_result, "its function (which returns no value)"),
+        (several, "its function (which returns no value)"),
         (graph_with("by_name", "own"), "OwnStore"),
         (only_ops, "OwnStore"),
         (graph_with("by_run", "io_manager"), ""),
@@ -256,6 +256,6 @@ def test_a_preview_with_the_store_of_production_writes_nothing(
         node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
         assert run("lake_of_previews").success
         text, metadata = failure(run("lake"), "days")
-        assert "keeps it where production's version is stored: configure another folder or database" in text
+        assert "same location as the production version. Configure a different directory or database" in text
         assert (metadata["comity/causes"][0]["code"], RAN) == ("preview_not_apart", [])
         assert run("lake_of_previews").success

@@ -4,6 +4,7 @@ import contextlib
 import gc
 import json
 import pickle
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -171,11 +172,14 @@ def test_a_table_that_exists_keeps_its_columns_and_withheld_ones_become_missing(
     assert run("inst", "day", "time", decide=ungoverned).success
     result = run("time", "inst", "day", decide=restricted(["time"]))
     assert materialized(result)["plain/people"]["comity/columns_withheld"] == ["day", "inst"]
-    assert "plain/people returned is written without day, inst, because the permit" in capfd.readouterr().err
+    warning = (
+        "plain/people was written without the following columns, which its permit does not allow: day, inst."
+    )
+    assert warning in capfd.readouterr().err
     assert kept() == [(None, None, 5), (None, None, 6)]
     assert node.actuations[-1].columns == ["time"]
     # The rows of a table stay if the new ones do not fit into it.
-    for columns, message in ((("time", "inst"), "lacks 'day'"), ((), "lacks")):
+    for columns, message in ((("time", "inst"), "is missing 'day'"), ((), "is missing")):
         text, metadata = failure(run(*columns, decide=execute), "plain__people")
         assert message in text
         assert metadata["comity/causes"][0]["code"] == "columns_changed"
@@ -237,9 +241,7 @@ def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode,
 
     node.otherwise = restricted(["n"])
     text, _ = failure(materialize(node, visits, partition="jan", resources=database(tmp_path)), "visits")
-    assert (
-        "the permit withholds the column 'month', by which the database finds the rows of a partition" in text
-    )
+    assert "withholds column 'month', which the database uses to find a partition's rows" in text
 
 
 def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
@@ -284,7 +286,7 @@ def test_only_a_missing_table_counts_as_missing(
         materialize(node, people("inst", "time"), resources=database(tmp_path)), "plain__people"
     )
     assert (
-        "the table plain.people has: it cannot be read (TimeoutError: the database does not answer)" in text
+        "table plain.people, because it cannot be read (TimeoutError: the database does not answer)" in text
     )
     monkeypatch.setattr(DuckDbClient, "get_select_statement", staticmethod(select))
     with duckdb.connect(str(path), config=AS_DAGSTER) as connection:
@@ -306,7 +308,7 @@ def test_a_version_that_cannot_be_loaded_is_not_taken_for_a_missing_one(
         text, _ = failure(
             materialize(node, people("inst", "time"), instance=instance, **options), "plain__people"
         )
-    assert "Broken cannot load the version before" in text
+    assert "Broken failed to load the previous version" in text
     assert "`dagster asset wipe plain/people`" in text
 
 
@@ -340,7 +342,7 @@ def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_p
     with duckdb.connect(str(tmp_path / "own.duckdb")) as connection:
         connection.execute("DELETE FROM public.visits WHERE day = '2026-01-03'")
     text, _ = failure(materialize(node, visits, total, select=["total"], **options), "total")
-    assert "partition 2026-01-03 of visits is not admitted" in text
+    assert re.search(r"partition 2026-01-03 of visits \(.+\) was rejected", text)
 
 
 @pytest.mark.slow
@@ -372,12 +374,12 @@ def test_other_values_than_tables_lie_where_dagster_keeps_them_and_are_governed(
         ]
         (file,) = (each for each in tmp_path.rglob("settings") if each.is_file())
         file.write_bytes(pickle.dumps({"region": "us"}))
-        assert "settings is not admitted" in failure(run("notified"), "notified")[0]
+        assert re.search(r"settings \(.+\) was rejected", failure(run("notified"), "notified")[0])
         assert seen == [{"region": "eu"}]
         assert run("settings").success
         node.decisions["notified"] = restricted(["region"])
         text, _ = failure(run("notified"), "notified")
-        assert "may be written only in part, and its function returns no value" in text
+        assert re.search(r"The permit allows only part of .* its function returns no value", text)
 
 
 @dataclass

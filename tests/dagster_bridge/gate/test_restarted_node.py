@@ -78,8 +78,11 @@ def test_what_was_made_waits_for_a_node_that_is_started_again(stopped: Stopped, 
 
 def test_a_node_that_stays_away_is_named_as_the_reason(stopped: Stopped, tmp_path: Path) -> None:
     text, metadata = failure(stopped.make(tmp_path, stopped.stop), "released")
-    assert "released is not recorded, so the previous version stays: no Comity node listens on" in text
-    assert f"none did within {WAIT_S:g} s" in text
+    assert (
+        "released was not recorded, so the previous version is unchanged: No Comity node is listening on"
+        in text
+    )
+    assert f"did not start within {WAIT_S:g} s" in text
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
     assert stopped.now_s == pytest.approx(WAIT_S)
 
@@ -92,7 +95,7 @@ def test_a_node_that_was_reached_is_not_asked_again(
 
     monkeypatch.setattr(FakeNode, "_actuate", fail)
     text, _ = failure(stopped.make(tmp_path, lambda: None), "released")
-    assert "whether clinic-north.example/released is recorded is not known" in text
+    assert "Cannot confirm that clinic-north.example/released was recorded" in text
     assert (len(stopped.node.actuations), stopped.now_s) == (1, 0.0)
 
 
@@ -112,7 +115,7 @@ def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: 
     working.open("w").close()
     assert process.stderr is not None
     said = process.stderr.readline()
-    assert "the result waits 60 s at most" in said
+    assert "Waiting up to 60 s for the node, to record the step's result" in said
     stopped.start()
     output, errors = process.communicate(timeout=30)
     done = Done(process.wait(), output, errors)

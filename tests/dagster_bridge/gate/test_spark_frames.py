@@ -157,11 +157,11 @@ def test_a_lazy_frame_in_memory_may_change_and_has_no_labels(node, spark):
 @pytest.mark.parametrize(
     ("key", "old", "said"),
     [
-        ("listed/added", "id, email, ward, days", "still has values in the column 'email'"),
+        ("listed/added", "id, email, ward, days", "still contains values in column 'email'"),
         (
             "own/tens",
             "*",
-            "'days' that the permit replaces",
+            "'days' that have not been replaced",
         ),
     ],
 )
@@ -213,8 +213,8 @@ def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
 
     manager = Folders(tmp_path)
     result = run(node, manager, stream, like_pandas)
-    assert "a streaming frame of Spark" in failure(result, "listed__stream")[0]
-    assert "pandas on Spark" in failure(result, "listed__like_pandas")[0]
+    assert "a streaming Spark DataFrame" in failure(result, "listed__stream")[0]
+    assert "pandas-on-Spark" in failure(result, "listed__like_pandas")[0]
     assert manager.got == []
 
 

@@ -109,14 +109,14 @@ def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
             pair(left="care", right="audit"),
             (
                 "both materializes .* purposes .audit in the metadata of right;"
-                " care in the metadata of left.: write a function"
+                " care in the metadata of left.\\. Write a separate function"
             ),
         ),
         (
             pair({"comity/purpose": "audit"}, left="care"),
-            "audit in the tags of the op; care in the metadata of left",
+            "audit in the op's tags; care in the metadata of left",
         ),
-        (pair(left=3), "comity/purpose in the metadata of left is 3, not the name of a purpose"),
+        (pair(left=3), "comity/purpose in the metadata of left: expected a purpose name, got 3"),
     ):
         with pytest.raises(ConfigError, match=message):
             govern(definitions, home=node.home)
@@ -392,5 +392,5 @@ def test_a_self_made_materialization_event_is_refused(node: FakeNode) -> None:
 
     node.otherwise = execute
     text, metadata = failure(materialize(node, released), "released")
-    assert "reports a materialization of somebody_elses by itself" in text
+    assert "reports a materialization of somebody_elses directly" in text
     assert metadata["comity/causes"][0]["code"] == "materialization_not_an_output"

@@ -66,7 +66,7 @@ def test_a_data_frame_keeps_its_class_its_index_and_its_types() -> None:
     pd.testing.assert_frame_equal(made, expected.assign(level=expected.level.cat.remove_unused_categories()))
     described = Described(frame)
     described.first = "Ada"
-    with pytest.raises(UnwritableError, match="return a plain DataFrame"):
+    with pytest.raises(UnwritableError, match="Return a plain DataFrame"):
         restriction.restricted(described, permit(names), keeps_class=True)
 
 
@@ -153,10 +153,15 @@ class Rows(dg.IOManager):
 
 ALL = ["name", "days", "out"]
 GROWING = {
-    "withheld": (restricted(["days", "out"]), 20, False, "still has values in the column 'name'"),
-    "replaced": (restricted(ALL, ROUNDED), 14, False, "values in the column 'days' that the permit replaces"),
-    "flagged": (restricted(ALL, FLAGGED), 20, True, "still has rows that the permit leaves out"),
-    "untold": (restricted(ALL, FLAGGED, TermForm("fixed", {"columns": "out"})), 20, None, "nobody can tell"),
+    "withheld": (restricted(["days", "out"]), 20, False, "still contains values in column 'name'"),
+    "replaced": (restricted(ALL, ROUNDED), 14, False, "'days' that have not been replaced"),
+    "flagged": (restricted(ALL, FLAGGED), 20, True, "contains rows that the permit filters out"),
+    "untold": (
+        restricted(ALL, FLAGGED, TermForm("fixed", {"columns": "out"})),
+        20,
+        None,
+        "cannot check whether",
+    ),
     "fine": (restricted(ALL, FLAGGED, ROUNDED), 20, False, ""),
     "dropped": (execute, 20, False, ""),
 }
@@ -216,9 +221,9 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
     assets = [dg.asset(name=name)(lambda: old) for name in loads]
     result = materialize(node, *assets, resources={"io_manager": Loading(UPath(tmp_path))})
     assert [(each.rows, each.columns) for each in node.actuations] == [(1, ["days"])]
-    assert "loads a str, which is not a table" in failure(result, "text")[0]
+    assert "loaded a str instead of a table" in failure(result, "text")[0]
     for name in ("query", "dataset", "rows"):
-        assert "still has values in the column 'name'" in failure(result, name)[0]
+        assert "still contains values in column 'name'" in failure(result, name)[0]
 
 
 @pytest.mark.slow
@@ -235,7 +240,7 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
     people = dg.asset(name="people")(lambda: pd.DataFrame({"name": ["Bob", "Bob"], "out": False}))
     node.otherwise = restricted(ALL, flagged)
     text, _ = failure(materialize(node, people, resources={"io_manager": manager}), "people")
-    assert "still has rows that the permit leaves out" in text
+    assert "contains rows that the permit filters out" in text
 
 
 @pytest.mark.slow
@@ -264,7 +269,7 @@ async def test_a_growing_table_gets_no_record_under_a_list_that_nobody_can_test(
         assert run("plain/withdrawals", pd.DataFrame({"id": [4]}), **{"comity/subject": "id"}).success
         assert run("released/a", before().to_pandas()).success
         text, _ = failure(run("released/a", before().to_pandas()), "released__a")
-        assert "nobody can tell whether they meet without_listed" in text
+        assert "cannot check whether the existing rows satisfy without_listed" in text
 
     async with solo(place, policy=values_policy()) as house:
         await trio.to_thread.run_sync(test, house.home.path)

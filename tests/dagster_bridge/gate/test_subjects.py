@@ -205,13 +205,13 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
         ran.append("itself")
 
     said = {
-        "released": "the table lacks it, or the permit withholds it",
-        "plain__lacking": "the table lacks it",
-        "plain__fraction": "not a string, an integer or a UUID",
+        "released": "is missing from the table or is withheld by the permit",
+        "plain__lacking": "is missing from the table",
+        "plain__fraction": "not a string, integer, or UUID",
         "plain__empty": "empty in every row",
-        "plain__dict": "a dict is not a table",
-        "plain__none": "does not see its rows",
-        "plain__itself": "does not see its rows",
+        "plain__dict": "a dict instead of a table",
+        "plain__none": "cannot inspect its rows",
+        "plain__itself": "cannot inspect its rows",
     }
 
     def test(home: Home) -> None:
@@ -235,12 +235,12 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
                 assert words in text
                 assert "4711" not in text
                 assert metadata["comity/causes"][0]["code"] == "subjects_not_indexed"
-            assert "not the name of a column" in failure(result, "plain__misspelled")[0]
-            assert any("scratch gets no index of subjects" in each for each in logged)
+            assert "expected a column name" in failure(result, "plain__misspelled")[0]
+            assert any("No subject index was created for scratch" in each for each in logged)
         assert not ran
         kept = {path.stem for path in (place / "kept").rglob("[a-z]*") if path.is_file()}
         assert kept == {"scratch"}
-        assert "No version of your assets" in comity("why", "--subject", 1, "--home", home.path).output
+        assert "None of your asset versions" in comity("why", "--subject", 1, "--home", home.path).output
         assert "is empty" in comity("why", "--subject", " ", "--home", home.path, status=2).errors
         assert "--subject" in comity("why", "--home", home.path, status=2).errors
 
@@ -265,10 +265,11 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         problems = {each["asset"].rpartition("/")[2]: each["problem"] for each in report["unchecked"]}
         assert problems == {"changed": "changed", "emptied": "changed", "lost": "missing"}
         shown = comity("why", "--subject", 1, "plain/lost", "--home", home.path, status=1).output
-        assert f"Not searched: {NORTH}/plain/lost, generation 1" in shown
+        assert f"Skipped {NORTH}/plain/lost, generation 1" in shown
         mistyped = why(home, 1, "plain/suond", status=2)["error"]["message"]
         assert (
-            f"'plain/suond' has an index of subjects; the nearest with one: {NORTH}/plain/sound" in mistyped
+            f"'plain/suond' has a subject index. Similar assets that have one: {NORTH}/plain/sound"
+            in mistyped
         )
         # Under another secret nobody would be found. A backup has the right one, and the indexes.
         write_backup(home, place / "backup")
@@ -286,7 +287,7 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         before = (place / "plain/sound.parquet").read_bytes()
         home.data_secret.write_bytes(b"cut")
         result = run(home, [deciding("plain/sound", pd.DataFrame({"id": [3]}))], files(home, place))
-        assert "has not taken its index" in failure(result, "plain__sound")[0]
+        assert "did not accept the subject index" in failure(result, "plain__sound")[0]
         assert (place / "plain/sound.parquet").read_bytes() == before
 
     await beside_a_node(place, test)
@@ -326,25 +327,25 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
         other, subjects = NodeClient.of_worker(access), Subjects("id", ["a"])
         part = IndexPartForm(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
         for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
-            with pytest.raises(NotPermittedError, match="not among the assets"):
+            with pytest.raises(NotPermittedError, match="does not cover"):
                 await in_thread(other._json, path, form)
         with pytest.raises(NotFoundError):
             await in_thread(send_index, other, CODE, "", subjects)
         # A record names only an index that the node has, and that was made for its version.
         made = ActuationForm(answer.intent, start, "plain/b", CODE, 1, "text/csv")
         for index in (CODE, report["decisions"][0]["index"]):
-            with pytest.raises(FormInvalidError, match="no such index"):
+            with pytest.raises(FormInvalidError, match="no index with this digest"):
                 await served.house.ask(lambda its, i=index: its.actuate(replace(made, subjects=i)))
 
 
 def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
     home, digest = Home(tmp_path), hashlib.sha256(b"abcd").digest()
     first, last = (IndexPartForm(CODE, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd")))
-    with pytest.raises(Refused, match="part before this one is missing"):
+    with pytest.raises(Refused, match="previous part has not been uploaded"):
         keep_part(home, last)
-    with pytest.raises(Refused, match="lies within an index"):
+    with pytest.raises(Refused, match="must lie within the index"):
         keep_part(home, replace(first, size=2**40))
-    with pytest.raises(Refused, match="not an index with this digest"):
+    with pytest.raises(Refused, match="don't match this digest"):
         keep_part(home, replace(first, data=b"abcx"))
     assert [keep_part(home, each) for each in (first, first, last, last)] == [False, False, True, True]
     assert home.subject_index(digest).read_bytes() == b"abcd"

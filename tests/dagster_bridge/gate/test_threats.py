@@ -230,7 +230,7 @@ def test_a_partition_is_not_read_as_another_asset(node: FakeNode, tmp_path: Path
     node.decisions = {"released": execute}
     assert materialize(node, released, partition="north", resources=files(tmp_path)).success
     result = materialize(node, source, steal, select=["steal"], resources=files(tmp_path))
-    assert "there is no file of released/north yet" in failure(result, "steal")[0]
+    assert "There is no file for released/north" in failure(result, "steal")[0]
     assert got == []
 
 
@@ -367,11 +367,11 @@ def large(columns: int = 2, rows: int = 1_000_000) -> bytes:
 def test_a_small_file_of_many_rows_is_not_built_in_memory() -> None:
     data = large()
     assert len(data) < 20_000
-    with pytest.raises(UnwritableError, match="takes more than 1000000 bytes"):
+    with pytest.raises(UnwritableError, match="uses more than 1000000 bytes"):
         parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(1_000_000))
     within = parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(32_000_000, 1_000_000))
     assert within.num_rows == 1_000_000
-    with pytest.raises(UnwritableError, match="its record 7"):
+    with pytest.raises(UnwritableError, match="its record specifies 7"):
         parse_table(data, "parquet", as_arrow=True, bounds=ReadBounds(32_000_000, 7))
 
 
@@ -387,7 +387,7 @@ def test_a_small_file_of_one_long_value_is_not_built_in_memory() -> None:
 
 def test_short_lines_of_a_wide_csv_file_are_counted_as_wide() -> None:
     data = ("a" + ",a".join(str(n) for n in range(1_000)) + "\n" + "1\n" * 10_000).encode()
-    with pytest.raises(UnwritableError, match="takes more than"):
+    with pytest.raises(UnwritableError, match="uses more than"):
         parse_table(data, "csv", as_arrow=False, bounds=ReadBounds(1_000_000))
 
 
@@ -427,7 +427,7 @@ def test_a_file_that_is_not_there_yet_is_no_refusal_and_may_be_tried_again(
     source = dg.AssetSpec(["later"]).with_io_manager_key("io_manager")
     result = materialize(node, source, pooled, resources=files(tmp_path))
     text, metadata = failure(result, "pooled")
-    assert "there is no file of later yet" in text
+    assert "There is no file for later" in text
     assert metadata["comity/outcome"] == "unavailable"
     assert metadata["comity/causes"][0]["code"] == "file_missing"
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 1
@@ -452,7 +452,7 @@ def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> N
         (own / f"partition=2.{name}").write_bytes((own / f"partition=1.{name}").read_bytes())
     result = materialize(node, visits, pooled, select=["pooled"], partition="2", resources=files(tmp_path))
     text, metadata = failure(result, "pooled")
-    assert "partition 2 of visits is not admitted" in text
+    assert re.search(r"partition 2 of visits \(.+\) was rejected", text)
     assert metadata["comity/partition"] == "2"
 
 
@@ -469,7 +469,8 @@ def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.Capt
     said = capfd.readouterr().err
     # Of the 30 s some may have gone until the first answer.
     assert re.search(
-        r"Comity: step released waits (30|2\d) s at most for votes: no quorum is reachable; silent: south\.example",
+        r"Comity: Step released is waiting up to (30|2\d) s for a quorum of members to become reachable"
+        r" \(no response from south\.example\)",
         said,
     )
 
@@ -483,8 +484,8 @@ def test_without_dagster_the_import_says_what_to_install() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert (
-        "ModuleNotFoundError: comity.dagster_bridge needs Dagster. Install it from where Comity was installed:"
-        " pip install '/path/to/comity[dagster]'" in done.stderr
+        "ModuleNotFoundError: comity.dagster_bridge requires Dagster. Install the `dagster` extra"
+        " from the same source as Comity: pip install '/path/to/comity[dagster]'" in done.stderr
     )
 
 

@@ -84,14 +84,14 @@ async def test_a_class_ends_only_where_comity_sees_the_columns(place: Path) -> N
         assert sorted(ran) == ["inner", "out/lowered", "out/placed"]
         for name in ("own", "nothing", "tuples"):
             text, _ = failure(result, f"out__{name}")
-            assert "the column 'name' of the class personal" in text
+            assert "column 'name' with the class personal" in text
             assert "comity/data" in text
-            assert ("does not begin" if name == "own" else "The function has run") in text
+            assert ("The step was not started" if name == "own" else "The function has already run") in text
         for name in ("table", "after"):
             assert list(pickle.loads((place / "out" / name).read_bytes())) == ["days"]  # noqa: S301
         said = " ".join((await typed(home, "why", "inner")).split())
-        assert f"the permit says: execute {NORTH}/inner: columns days, name" in said
-        assert "has not seen the columns" in await typed(home, "why", "inner.name")
+        assert f"permitted outputs: execute {NORTH}/inner: columns days, name" in said
+        assert "did not observe the columns" in await typed(home, "why", "inner.name")
 
 
 def withdrawals(*ids: int) -> dg.AssetsDefinition:
@@ -135,8 +135,11 @@ async def test_older_rows_of_a_store_have_not_met_the_newest_list(place: Path, *
         # Without a number of rows, not even the first version is known to have only new ones.
         assert (await run(*parts)).success == is_counted
         assert (await run(withdrawals(2))).success
-        assert "keeps older rows" in failure(await run(*parts), "listed_history")[0]
-        assert "may have rows of earlier runs" in await typed(home, "lineage", "show", "history")
+        assert (
+            "cannot check whether the existing rows satisfy"
+            in failure(await run(*parts), "listed_history")[0]
+        )
+        assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")
 
 
 TABLE = "{{ config(materialized='table') }} "
@@ -168,5 +171,7 @@ async def test_older_rows_of_a_model_have_not_met_the_newest_list(
             "history",
             "wards",
         }
-        assert "keeps older rows" in " ".join((await typed(home, "why", "listed_history")).split())
-        assert "may have rows of earlier runs" in await typed(home, "lineage", "show", "history")
+        assert "cannot check whether the existing rows satisfy" in " ".join(
+            (await typed(home, "why", "listed_history")).split()
+        )
+        assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")

@@ -124,7 +124,7 @@ def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) 
     result = materialize(node, *_chain())
     assert result.success is not matches
     if matches:
-        assert "no Comity node listens" in failure(result, "released")[0]
+        assert "No Comity node is listening" in failure(result, "released")[0]
 
 
 def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeNode, home: Path) -> None:
@@ -136,7 +136,7 @@ def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeN
             result = materialize(node, *_chain(), select=["report", "menu"], instance=instance)
         finally:
             (home / "elsewhere").rename(node.socket)
-    assert "no Comity node listens" in failure(result, "report")[0]
+    assert "No Comity node is listening" in failure(result, "report")[0]
     assert [event.step_key for event in result.all_events if event.is_step_success] == ["menu"]
 
 
@@ -145,7 +145,7 @@ def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeN
 @pytest.mark.parametrize("content", ["{", "[]", '{"patterns": ["a"]}', '{"member": 1, "patterns": []}'])
 def test_a_list_that_cannot_be_read_rules_nothing_out(home: Path, content: str) -> None:
     (home / "governed.json").write_text(content)
-    assert "no Comity node listens" in failure(materialize(FakeNode(home), *_chain()), "menu")[0]
+    assert "No Comity node is listening" in failure(materialize(FakeNode(home), *_chain()), "menu")[0]
 
 
 def test_ungoverned_tables_are_plain_files(node: FakeNode, tmp_path: Path) -> None:

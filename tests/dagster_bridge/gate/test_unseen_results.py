@@ -138,10 +138,10 @@ def test_a_function_without_a_value_is_refused_before_it_runs_or_named_after(
     assert (ran, node.actuations, materialized(result)) == (["hidden"], [], {})
     for step in ("known", "graph.first"):
         text, metadata = failure(result, step)
-        assert "does not begin" in text
+        assert "The step was not started" in text
         assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
-    assert "The function has run" in failure(result, "hidden")[0]
-    assert f"look for them in {tmp_path / 'written.csv'}" in failure(result, "path")[0]
+    assert "The function has already run" in failure(result, "hidden")[0]
+    assert f"check for that data in {tmp_path / 'written.csv'}" in failure(result, "path")[0]
 
 
 @dataclass
@@ -182,8 +182,8 @@ def test_the_list_of_a_policy_holds_for_every_value(node: FakeNode, tmp_path: Pa
     assert [each.columns for each in node.actuations] == [["days"]] * 3
     assert "Ada" not in str(made)
     assert not [file for file in tmp_path.iterdir() if b"Ada" in file.read_bytes()]
-    assert "does not list ('name')" in failure(result, "objects")[0]
-    assert "cannot see which columns" in failure(result, "tuples")[0]
+    assert "does not allow ('name')" in failure(result, "objects")[0]
+    assert "cannot inspect the asset's columns" in failure(result, "tuples")[0]
 
 
 def test_a_declared_place_is_looked_at(node: FakeNode, tmp_path: Path) -> None:
@@ -216,8 +216,8 @@ def test_a_declared_place_is_looked_at(node: FakeNode, tmp_path: Path) -> None:
     )
     recorded = {each.asset.partition("/")[2]: each.columns for each in node.actuations}
     assert recorded == {"within": ["days"], "declared": []}
-    assert "has the column 'name'" in failure(result, "only_columns")[0]
+    assert "contains column 'name'" in failure(result, "only_columns")[0]
     for name in beyond:
         text, _ = failure(result, name)
-        assert "still has values in the column 'name'" in text
-        assert f"look for them in {tmp_path / name}" in text
+        assert "still contains values in column 'name'" in text
+        assert f"check for that data in {tmp_path / name}" in text

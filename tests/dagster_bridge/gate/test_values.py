@@ -115,7 +115,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
         record = comity("record", "show", made[0]["actuation"], "--home", home.path, "--json").json
         assert record["body"]["pseudonym_keys"] == [key_id(key).hex()]
         words = ("--asset", "released/a", "--purpose", "care", "--home", home.path)
-        assert "replace id by a pseudonym" in comity("intent", "explain", *words).output
+        assert "pseudonymize id for this purpose" in comity("intent", "explain", *words).output
         # Another purpose has other pseudonyms, and the next version follows the list.
         withdraw(home, place)
         assert make(home, stores["a"], "released/a", before(), "care").success
@@ -139,7 +139,7 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
         assert make(home, store, "plain/withdrawals", pd.DataFrame({"id": [1]})).success
         said = make(home, store, "released/a", before())
         assert "before the work" in said
-        assert "has no index of subjects" in said
+        assert "has no data subject index" in said
         withdraw(home, place)
         for column, values, why in (("zip", [1067] * 6, "leading zeros"), ("id", [0.5] * 6, "not a string")):
             said = make(home, store, "released/a", before().to_pandas().assign(**{column: values}))
@@ -168,7 +168,7 @@ async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: 
         pq.write_table(before(), place / "raw.parquet")
         pyarrow.csv.write_csv(before(), place / "raw.csv")
         said = run(home, "csv", 'beyond_permit = "discard"', status=1)
-        assert "only Comity can apply" in said
+        assert "only Comity can do" in said
         for form, rows in (("parquet", parquet_rows), ("csv", csv_rows)):
             run(home, form)
             assert rows(place / f"x.{form}") == after(derived_key(home, "pseudonym care"))
@@ -188,7 +188,10 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         handed = place / "study.key"
         assert not comity("key", "share", "survival_study", "--out", handed, "--home", north.path).errors
         mistyped = comity("key", "share", "survival", "--out", place / "other.key", "--home", north.path)
-        assert "names the purpose 'survival'; there are survival_study" in mistyped.errors
+        assert (
+            "'survival' was not found in any active policy or credential; known purposes: survival_study"
+            in mistyped.errors
+        )
         assert handed.stat().st_mode & 0o077 == 0
         comity("key", "take", handed, "--home", south.path)
         key = shared_key(north, "survival_study")
@@ -201,10 +204,11 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
             )
         comity("key", "share", "survival_study", "--new", "--out", place / "new.key", "--home", north.path)
         assert (
-            "another key" in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
+            "a different key"
+            in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
         )
         handed.write_text(handed.read_text().replace(key.hex(), key[::-1].hex()))
-        assert "was changed" in comity("key", "take", handed, "--home", south.path, status=2).errors
+        assert "has been modified" in comity("key", "take", handed, "--home", south.path, status=2).errors
         write_backup(south, place / "backup")
         (place / "restored").mkdir()
         unpack_backup(place / "backup", Home(place / "restored"))

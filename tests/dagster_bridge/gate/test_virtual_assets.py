@@ -75,10 +75,13 @@ async def test_no_record_names_other_versions_than_a_view_shows(place: Path) -> 
         assert set(pd.read_pickle(stored / "released").columns) == set(NEEDED)  # noqa: S301  # the test's own file
         assert made["plain/shown"]["comity/content"] == "bound"
         assert made["plain/naming"]["comity/inputs_not_bound"] == ["patients"]
-        assert "is a virtual asset, and would have no content hash" in failure(result, "plain__unseen")[0]
-        assert "add patients to its deps" in failure(result, "plain__hiding")[0]
+        assert (
+            "is a virtual asset and would be recorded without a content hash"
+            in failure(result, "plain__unseen")[0]
+        )
+        assert "Add patients to the step's `deps`" in failure(result, "plain__hiding")[0]
         # Dagster does not make a view again when its source changes.
         rows.append(12)
         result = await run(selection=["patients", "plain/late", "plain/hiding"])
         assert failure(result, "plain__late")[1]["comity/causes"][0]["code"] == "content_changed"
-        assert "add patients to its deps" in failure(result, "plain__hiding")[0]
+        assert "Add patients to the step's `deps`" in failure(result, "plain__hiding")[0]

@@ -114,12 +114,12 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
     patients = dg.asset(name="patients")(lung)
     govern(dg.Definitions([patients]), purpose="survival_study", wait_max_s=0.2)
     text, _ = failure(dg.materialize([patients], raise_on_error=False), "patients")
-    assert "none did within 0.2 s" in text
-    assert "the step waits 0.2 s at most for it" in capfd.readouterr().err
+    assert "did not become available within 0.2 s" in text
+    assert "Waiting up to 0.2 s for the node:" in capfd.readouterr().err
     assert not asked
     # A wrong address is not left to the first step.
     monkeypatch.setenv("COMITY_NODE", "http://127.0.0.1:8411")
-    with pytest.raises(ConfigError, match="is not https://HOST:PORT"):
+    with pytest.raises(ConfigError, match="must have the format https://HOST:PORT"):
         govern(dg.Definitions([patients]))
 
 
@@ -130,7 +130,7 @@ def test_a_command_of_a_worker_is_governed_too(node: Organization, tmp_path: Pat
     work = ("--", "sh", "-c", 'echo "inst\n1" >"$COMITY_OUTPUT_MADE"')
     for asset, expected in (
         ("plain/a", '"became":"promoted"'),
-        ("plain/b", "not among the assets of the worker r"),
+        ("plain/b", "the worker r does not cover"),
     ):
         made = f'[outputs.made]\nasset = "{asset}"\nfile = "{asset[-1]}.csv"\nformat = "csv"\n'
         intent.write_text(f'step = "make"\npurpose = "care"\n{made}')

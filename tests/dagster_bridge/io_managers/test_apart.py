@@ -136,7 +136,7 @@ def test_a_dry_run_is_verified_recorded_and_taken_away(
 def test_a_dry_run_that_breaks_its_permit_says_so(node: FakeNode, own: Own) -> None:
     node.decisions["released"] = in_way("dry_run", restricted(["n"]))
     result = materialize(node, writing(own), resources=own.resources)
-    assert "is discarded" in failure(result, "released")[0]
+    assert "was discarded" in failure(result, "released")[0]
     (said,) = node.discards
     assert (said.passed, [cause.code for cause in said.causes]) == (False, ["staged_column_not_permitted"])
 
@@ -272,7 +272,7 @@ def test_what_cannot_be_kept_apart_is_not_made(
     resources = {"io_manager": dg.FilesystemIOManager(base_dir=str(tmp_path / "other"))}
     result = materialize(node, released, resources=resources, unbound_writes="allow")
     text, metadata = failure(result, "released")
-    assert "to be kept apart (isolated)" in text
+    assert "kept separate from production data (execution mode isolated)" in text
     assert metadata["comity/causes"][0]["code"] == "not_kept_apart"
     assert node.starts == []
     assert not (tmp_path / "other").exists()

@@ -138,7 +138,7 @@ def test_partitions_before_one_that_is_refused_are_made_and_no_others(
 
     monkeypatch.setattr(node, "_actuate", refused)
     result = materialize(node, all_days(), tags=RANGE, resources=own.resources())
-    assert "is not recorded, so the previous version stays" in failure(result, "released")[0]
+    assert "was not recorded, so the previous version is unchanged" in failure(result, "released")[0]
     assert own.ask("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
         (key,) for key in DAYS[:2]
     ]
@@ -162,7 +162,7 @@ def test_partitions_are_recorded_by_one_request_and_none_is_lost_with_its_answer
     assert [len(form.also) for form in node.actuations] == [len(DAYS) - 1]
     before = own.ask("SELECT DISTINCT name FROM comity.versions WHERE number > 0")
     result = materialize(node, all_days(), tags=RANGE, resources=own.resources())
-    assert "is recorded is not known" in failure(result, "released")[0]
+    assert "Cannot confirm that" in failure(result, "released")[0]
     # The node has recorded all of them: the next run finds each, and puts it in its place.
     assert own.tables() == 2 * len(DAYS)
     assert materialize(node, all_days(), tags=RANGE, resources=own.resources()).success

@@ -149,10 +149,14 @@ def test_one_table_is_split_into_its_partitions_and_joined_for_who_asks_for_a_ta
         (
             sales(KEYS[0], "2026-02-01"),
             {"partition_expr": "day"},
-            "rows of no partition of this run, by 'day': 1",
+            "1 row outside this run's partitions, based on the values of 'day'",
         ),
-        (sales(KEYS[0])[["n"]], {"partition_expr": "day"}, "no column 'day', which partition_expr names"),
-        (sales(KEYS[0]), {}, "return a dict of its tables by partition"),
+        (
+            sales(KEYS[0])[["n"]],
+            {"partition_expr": "day"},
+            "`partition_expr` refers to 'day', which is missing",
+        ),
+        (sales(KEYS[0]), {}, "return a dict that maps each partition key to a table"),
     ],
 )
 def test_a_table_that_cannot_be_split_is_not_written(
@@ -196,7 +200,7 @@ def test_a_step_gets_the_columns_that_its_input_names(node: FakeNode, tmp_path: 
     result = materialize(node, returning("people", table), *asking, resources=resources(store, tmp_path))
     assert list(reading.seen["some"].columns) == ["name", "id"]
     assert reading.seen["polars"].columns == ["id"]
-    assert "names 'age', and the table has no such column" in failure(result, "missing")[0]
+    assert "lists 'age', but the table has no such column" in failure(result, "missing")[0]
 
 
 # Values that are no tables

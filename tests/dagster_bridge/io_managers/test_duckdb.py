@@ -75,8 +75,8 @@ def test_what_breaks_its_restriction_is_not_in_the_file_either(node: FakeNode, o
     table = pd.DataFrame({"time": 1, "sex": 1, "name": names})
     result = materialize(node, writing(own, table), resources=own.resources())
     text = failure(result, "released")[0]
-    assert "is discarded" in text
-    assert "not permitted: 'name'" in text
+    assert "was discarded" in text
+    assert "the permit does not allow: 'name'" in text
     (said,) = node.discards
     assert (said.size > 0, said.digest) == (True, table_digest(pa.Table.from_pandas(table)).digest)
     assert (own.ask("SELECT * FROM released"), own.tables()) == ([(1, 1), (2, 1), (3, 2)], 1)
@@ -98,7 +98,7 @@ def test_of_a_table_that_was_not_written_nothing_is_recorded(node: FakeNode, own
     assert (node.actuations, node.discards) == ([], [])
     own.scratch.unlink()
     result = materialize(node, returning(WrittenTable(own.scratch, "t")), resources=own.resources())
-    assert "is not there" in failure(result, "released")[0]
+    assert "does not exist" in failure(result, "released")[0]
 
 
 @pytest.mark.quick
@@ -178,7 +178,7 @@ def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(node: FakeN
 def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) -> None:
     assert partitioned(node, own, "a", pa.table({"n": pa.array([1], pa.int8())})).success
     assert partitioned(node, own, "b", pa.table({"n": pa.array(["x"])})).success
-    with pytest.raises(duckdb.Error, match="differ in the type of n: "):
+    with pytest.raises(duckdb.Error, match="Column n has different types"):
         own.ask("SELECT * FROM released")
     # Who asks Comity reads each as it was written.
     for key, value in (("a", 1), ("b", "x")):
@@ -213,7 +213,7 @@ def test_a_partners_asset_is_not_looked_for_in_a_database(node: FakeNode, own: O
 
     result = materialize(node, partner, pooled, select=["pooled"], resources=own.resources())
     message = failure(result, "pooled")[0]
-    assert "is not fetched" in message
+    assert "Cannot fetch" in message
     assert "no partner shares a file" in message
 
 
@@ -275,7 +275,7 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
     storage = own.storage()
     storage.promote(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
     monkeypatch.setattr("comity.steps.storage.duckdb.versions.FILE_BYTES_MAX", 10)
-    with pytest.raises(FileError, match="more than 10 bytes"):
+    with pytest.raises(FileError, match="limit of 10 bytes"):
         storage.current(RELEASED)
 
 

@@ -142,7 +142,7 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await north.make("plain/withdrawn")
         assert [await north.make() for _ in range(4)] == north.kept() == [1, 2, 3, 4]
         await see_nothing_else_count(north, houses[SOUTH], key, held)
-        with pytest.raises(StepRefused, match="cannot hold back pooled in this store"):
+        with pytest.raises(StepRefused, match="cannot hold pooled for approval in this store"):
             await (other := Project(place, houses[NORTH], NORTH, dg.InMemoryIOManager())).make()
         assert other.number == 0
     with open_store(homes[NORTH].store) as store:
@@ -154,7 +154,7 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         assert "add --yes" in await approve(status=2)
         # An approval that is withdrawn in time lets nothing out.
         record = json.loads(await approve("--yes", "--json"))["record"]
-        assert "sensor comity_copies makes the copy" in await north.run("why", "pooled")
+        assert "comity_copies sensor copies it" in await north.run("why", "pooled")
         approved = (await north.listed_versions())[4]
         assert 6 * 86_400 < approved["until"] - now() <= 7 * 86_400
         await north.run("release", "withdraw", record, *officer)
@@ -165,10 +165,10 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
         assert "generation 2, approved by person/" in await north.run("uses", "pooled")
         older = await north.house.ask(lambda client: client.releasable(ReleaseForm(rows[1]["version"], "*")))
-        assert "a newer version was copied" in older.causes[0].message
+        assert "a newer version was already copied" in older.causes[0].message
 
         await north.run("release", "decline", "pooled", "--reason", "too few", "--yes", *officer)
-        assert "has declined it: " in await north.run("why", "pooled")
+        assert "declined it: " in await north.run("why", "pooled")
         # The same list again changes nothing. A withdrawal of consent outdates the approved version.
         await north.make("plain/withdrawn")
         await approve("--yes")
@@ -176,8 +176,10 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await north.make("plain/withdrawn")
         assert (await north.copied(), north.kept()) == (2, [2])
         said = await north.run("release", "list")
-        assert "not held here" not in said
-        assert "the list plain/withdrawn has changed since pooled was permitted. Make the asset again" in said
+        assert "not stored on this node" not in said
+        assert (
+            "the list plain/withdrawn has changed since the permit for pooled was issued. Materialize" in said
+        )
 
         await north.make()
         await approve("--yes")
@@ -198,6 +200,6 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await approve("--yes")
         await north.run("owner-policy", "publish", "--consent", "*=live")
         assert (await north.copied(), north.kept()) == (6, [6])
-        assert f"the rules of the owner {NORTH} have changed" in await north.run("why", "pooled")
+        assert f"{NORTH} has changed its owner policy" in await north.run("why", "pooled")
         merged = dg.Definitions.merge(north.defs, north.governed([]))
         assert [each.name for each in merged.get_repository_def().sensor_defs] == ["comity_copies"]

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import json
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -78,7 +79,7 @@ def test_nothing_is_made_where_a_folder_lies_in_the_place_of_a_file(node: FakeNo
     # As programs leave it that write a table in parts.
     (places.base / "released.parquet" / "part-0").mkdir(parents=True)
     result = materialize(node, released(), resources=places.resources())
-    assert "released.parquet is a folder" in failure(result, "released")[0]
+    assert "released.parquet, because a directory with that name exists" in failure(result, "released")[0]
     assert node.actuations == []
 
 
@@ -224,7 +225,7 @@ def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
     monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = materialize(node, partner, pooling(partner, seen), resources=resources)
     text, metadata = failure(result, "pooled")
-    assert "clinic-north.example/released is not admitted: the bytes are not those that were made" in text
+    assert re.search(r"clinic-north\.example/released \(.+\) was rejected: the bytes are not those", text)
     assert metadata["comity/outcome"] == "refuse"
     assert metadata["comity/causes"][0]["code"] == "digest_differs"
     assert metadata["comity/input"] == "clinic-north.example/released"
@@ -437,7 +438,7 @@ def test_definitions_that_nothing_governs_write_only_what_no_policy_names(
     node.otherwise = ungoverned
     resources = places.resources(home=str(node.home))
     result = dg.materialize([released()], resources=resources, raise_on_error=False)
-    assert "pass them through govern(defs)" in failure(result, "released")[0]
+    assert "were not passed to govern(defs)" in failure(result, "released")[0]
     node.governs("*/patients")
     assert dg.materialize([released()], resources=resources).success
     node.governs("*/released")
@@ -467,7 +468,7 @@ def test_of_two_files_for_one_asset_neither_counts(node: FakeNode, places: Place
     folder = places.exchange / "clinic-north.example"
     (folder / "released.csv").write_text("time\n1\n")
     result = read_as_partner(node, [], places.resources())
-    assert "2 files for clinic-north.example/released" in failure(result, "pooled")[0]
+    assert "one file for clinic-north.example/released, but found 2" in failure(result, "pooled")[0]
 
 
 def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Places) -> None:
@@ -477,7 +478,7 @@ def test_a_key_is_never_a_way_out_of_the_directory(node: FakeNode, places: Place
 
     node.otherwise = ungoverned
     result = materialize(node, made, resources=places.resources())
-    assert "cannot be the name of a file" in next(
+    assert "cannot be used as a file name" in next(
         failure(result, event.step_key or "")[0] for event in result.all_events if event.is_step_failure
     )
     assert not places.base.exists()

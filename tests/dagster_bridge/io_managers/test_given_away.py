@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -53,7 +54,7 @@ def manager(place: Path, *publish: str) -> dict[str, Any]:
 
 
 def warnings_of(instance: dg.DagsterInstance, run: str) -> list[str]:
-    return [each.user_message for each in instance.all_logs(run) if "partners can read" in each.user_message]
+    return [each.user_message for each in instance.all_logs(run) if "Partners can read" in each.user_message]
 
 
 def found_by_doctor(home: Path) -> dict[str, str]:
@@ -90,14 +91,13 @@ async def test_what_a_wildcard_gives_away_is_named_with_its_data_class(place: Pa
             (said,), made = await pipeline.run("*")
             name = f"{NORTH}/patients"
             assert (
-                f"partners can read {name} of data class health, because `publish` has the wildcard '*'"
-                in said
+                f"Partners can read {name} (data class: health), because it matches the wildcard '*'" in said
             )
             assert made["comity/published_by_wildcard"] == "*"
             assert made["comity/published_data_classes"] == ["health"]
             found = await pipeline.found()
             assert list(found) == [name]
-            assert found[name].startswith("data class health: partners can read ")
+            assert re.match(r"Partners can read .+ \(data class health\)", found[name])
             # A name in the list is somebody's choice.
             warned, made = await pipeline.run("*", "patients")
             assert (warned, "comity/published_by_wildcard" in made) == ([], False)

@@ -108,7 +108,7 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     node.decisions["released"] = restricted(COLUMNS, *obligations)
     result = materialize(node, writing(own, table), resources=own.resources())
     text, metadata = failure(result, "released")
-    assert "is discarded" in text
+    assert "was discarded" in text
     assert [cause["code"] for cause in metadata["comity/causes"]] == [code]
     (said,) = node.discards
     assert ([cause.code for cause in said.causes], said.asset) == ([code], "clinic-north.example/released")
@@ -122,11 +122,11 @@ def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Ow
     small = TermForm("min_group_rows", {"column": "inst", "rows": 2})
     node.decisions["released"] = restricted(COLUMNS, small)
     result = materialize(node, writing(own, frame()), resources=own.resources())
-    assert "does not begin" in failure(result, "released")[0]
+    assert "Cannot start materializing" in failure(result, "released")[0]
     frame().to_parquet(own.scratch)
     untyped = dg.asset(name="released")(lambda: WrittenFile(own.scratch))
     text, _ = failure(materialize(node, untyped, resources=own.resources()), "released")
-    assert "by the column 'inst', which it withholds" in text
+    assert "on column 'inst' and also withholds that column" in text
     assert (node.actuations, own.file.exists()) == ([], False)
 
 
@@ -191,7 +191,7 @@ def test_what_cannot_be_recorded_is_discarded_all_the_same(
 @pytest.mark.quick
 def test_of_a_file_that_was_not_written_nothing_is_recorded(node: FakeNode, own: Own) -> None:
     result = materialize(node, writing(own, frame(), own.scratch.unlink), resources=own.resources())
-    assert "is not there" in failure(result, "released")[0]
+    assert "does not exist" in failure(result, "released")[0]
     assert (node.actuations, node.discards) == ([], [])
 
 

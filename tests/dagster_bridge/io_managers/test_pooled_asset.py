@@ -87,10 +87,10 @@ def test_a_missing_answer_defers_and_later_assets_belong_to_the_sites(tmp_path):
 @pytest.mark.parametrize(
     ("manager", "options", "words"),
     [
-        ("plain", {}, "only Comity's stores"),
-        ("io_manager", {"credential": "preview/pr-1"}, "a preview asks no site"),
-        ("io_manager", {"ticket": "ticket"}, "without a launch ticket"),
-        ("io_manager", {"tags": {TICKET_TAG: "ticket"}}, "without a launch ticket"),
+        ("plain", {}, "only Comity's IO managers"),
+        ("io_manager", {"credential": "preview/pr-1"}, "cannot run in a preview"),
+        ("io_manager", {"ticket": "ticket"}, "has no launch ticket"),
+        ("io_manager", {"tags": {TICKET_TAG: "ticket"}}, "has no launch ticket"),
     ],
 )
 def test_a_step_that_cannot_pool_says_why(tmp_path, manager, options, words):
@@ -104,7 +104,7 @@ def test_a_local_node_has_no_sites(tmp_path, monkeypatch):
     monkeypatch.setattr("comity.dagster_bridge.gate.gate.Gate.failed", lambda *_: None)
     (tmp_path / "definitions.py").touch()
     result = run([pooled_asset("wards", SQL)], None, tmp_path, code_root=tmp_path)
-    assert "no sites to ask" in failure(result).description
+    assert "no sites to query" in failure(result).description
 
 
 @pytest.mark.parametrize("options", [{"sites": NORTH}, {"partitions_def": None}, {"wait_max_s": -1}])

@@ -69,7 +69,9 @@ class Clinic:
         result = await trio.to_thread.run_sync(call)
         assert result.success
         logs = [each.user_message for each in self.instance.all_logs(result.run_id)]
-        return list(materialized(result).values())[-1], [each for each in logs if "get no copy" in each]
+        return list(materialized(result).values())[-1], [
+            each for each in logs if "not copied to some or all partners" in each
+        ]
 
     async def why(self) -> list[str]:
         said = await self.house.ask(lambda client: client.why("plain/table"), "reader")
@@ -156,6 +158,6 @@ async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) ->
             (place / "file").touch()
             clinic.shares(str(place / "file"))
             with pytest.raises(
-                WriteRefused, match="plain/table is materialized, but partners do not get it yet: "
+                WriteRefused, match="plain/table was materialized, but has not been copied to partners yet: "
             ):
                 await clinic.run(table)

@@ -88,7 +88,7 @@ def test_a_misspelled_name_in_publish_is_told(tmp_path: Path, caplog: pytest.Log
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
     warn_of_misspelled(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
     assert [each.message for each in caplog.records] == [
-        "`publish` names kpet, which is not an asset here: did you mean kept?"
+        "`publish` lists kpet, which is not an asset in this code location. Did you mean kept?"
     ]
 
 
@@ -117,7 +117,7 @@ def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
     outputs = outputs_made("step letters", graph, [letters.key], (), NO_STORES, ())
     declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
     if not isinstance(declared, bool):
-        with pytest.raises(ConfigError, match="comity/external_effect of letters"):
+        with pytest.raises(ConfigError, match="comity/external_effect metadata on letters"):
             list(outputs)
         return
     (output,) = outputs

@@ -31,4 +31,4 @@ def test_a_column_that_nobody_has_listed_is_named_in_the_runs_log(node: FakeNode
     with dg.DagsterInstance.ephemeral() as instance:
         result = materialize(node, orders, resources=resources, instance=instance)
         said = [each.user_message for each in instance.all_logs(result.run_id)]
-    assert any("orders is written without amount." in text for text in said)
+    assert any("orders was written without the following columns: amount." in text for text in said)

@@ -211,7 +211,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
     kept.make(1)
     staged = kept.stage(2)
     kept.storage.discard(staged)
-    with pytest.raises(FileError, match="not"):
+    with pytest.raises(FileError, match="no longer exists"):
         kept.storage.promote(RELEASED, staged, sidecar(2))
     assert kept.there() == 1
 
@@ -249,7 +249,7 @@ def test_no_version_replaces_one_whose_records_cannot_be_read(
 
     with monkeypatch.context() as patched:
         patched.setattr(os, "open", fails)
-        with pytest.raises(FileError, match="cannot be read: Input/output error"):
+        with pytest.raises(FileError, match=r"Cannot read .+: Input/output error"):
             kept.storage.promote(RELEASED, late, sidecar(1))
     assert kept.there() == 2
     assert kept.back(1)
@@ -276,7 +276,7 @@ def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
 def test_a_process_that_is_alone_in_a_folder_is_waited_for_so_long_at_most(tmp_path: Path) -> None:
     with (
         folder_lock(tmp_path),
-        pytest.raises(TimeoutError, match="busy in its folder"),
+        pytest.raises(TimeoutError, match="has held the directory lock"),
         folder_lock(tmp_path, 0.01),
     ):
         raise AssertionError

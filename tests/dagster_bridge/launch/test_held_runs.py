@@ -72,7 +72,7 @@ def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
     tags = made.tags(later[0])
     assert (tags["reason"], tags["equal_run"]) == ("equal_run", first)
     ((message, metadata),) = made.told(later[0])
-    assert message.startswith(f"Comity: run {first} is already held for the same")
+    assert message.startswith(f"Comity: Run {first} is already on hold for the same")
     assert metadata["comity/run"] == first
     assert metadata["comity/votes"]
 
@@ -177,7 +177,7 @@ def test_a_run_whose_intent_was_withdrawn_at_the_node_ends_and_asks_nobody_again
     made.turn(2)
     assert (made.status(run), len(node.launches), node.ended) == ("CANCELED", 1, [run])
     ((message, metadata),) = made.told(run)
-    assert "was withdrawn at the node" in message
+    assert "has been withdrawn at the node" in message
     assert metadata["comity/votes"]
 
 
@@ -194,8 +194,8 @@ def test_a_held_run_says_who_declined_why_and_what_to_do(made: Queue, node: Fake
     node.decisions["a"] = declined
     made.turn()
     tags = made.tags(run)
-    assert tags["needs"].startswith(f"{said} (change the request, or withdraw it: ")
-    assert f"comity intent withdraw {tags['intent']})" in tags["needs"]
+    assert tags["needs"].startswith(f"{said} (change the request, or withdraw it with ")
+    assert f"comity intent withdraw {tags['intent']}`)" in tags["needs"]
     assert "an approval by health/dpo" in tags["needs"]
     # Taken back, it is said no more.
     node.decisions["a"] = deferred

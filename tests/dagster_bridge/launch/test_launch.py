@@ -67,7 +67,7 @@ def test_a_job_of_several_processes_is_gated_and_bound(node: FakeNode, tmp_path:
         timeout=240,
         check=False,
     )
-    assert "Comity: step refused_one is refused: the purpose is not allowed" in done.stderr
+    assert "Comity: Step refused_one was refused: the purpose is not allowed" in done.stderr
     assert "this function must not run" not in done.stderr
     assert pq.read_table(tmp_path / "own" / "pooled.parquet").to_pydict() == {"time": [1, 2]}
     assert [(each.asset, bool(each.intent)) for each in node.reads] == [("released", True)]

@@ -135,7 +135,7 @@ async def a_run_is_held_over_restarts_of_daemon_and_node_and_released(
     await approve(back, state.tags["comity/intent"])
     await apart(dagster.run_until, held, "SUCCESS", hold="released")
     events = await apart(dagster.metadata, held)
-    assert [event["message"].partition("] ")[2] for event in events] == ["Comity: permitted"]
+    assert [event["message"].partition("] ")[2] for event in events] == ["Comity: The run is permitted."]
 
 
 async def an_agent_launches_by_graphql_with_its_own_key_and_once(
@@ -156,7 +156,7 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     made = [each["intent"]["requester"] for each in told if each["work"]]
     assert made == [f"spiffe://{NORTH}/operator/clicks"]
     place = await apart(dagster.web.find, "__ASSET_JOB")
-    with pytest.raises(ConfigError, match="without partitions: survival"):
+    with pytest.raises(ConfigError, match="not partitioned: survival"):
         await apart(dagster.web.require_partition, place, "mon", ["survival"])
     launched = await launched_by_agent(house, dagster, "--wait", "100")
     assert (launched["status"], launched["tags"]["comity/outcome"]) == ("SUCCESS", "execute")
@@ -168,7 +168,7 @@ async def an_agent_launches_by_graphql_with_its_own_key_and_once(
     (event,) = await apart(dagster.metadata, again)
     (refusal,) = (await house.ask(lambda client: client.why(again), "reader"))["refused"]
     for text in (event["message"], refusal["message"]):
-        assert "launch the run anew with `comity launch`, or remove the tag comity/ticket" in text
+        assert "Start a new run with `comity launch`, or remove the comity/ticket tag" in text
     other = await apart(dagster.launch, "plain/a", tags=tags)
     await apart(dagster.run_until, other, "FAILURE", outcome="refuse")
     lineage = await house.ask(lambda client: client.why(f"{NORTH}/survival"), "reader")

@@ -53,7 +53,7 @@ def test_a_permitted_run_is_handed_over_and_says_so(made: Queue) -> None:
     assert made.status(run) == "STARTING"
     assert made.tags(run) == {"launch": "handed", "outcome": "execute"}
     ((message, metadata),) = made.told(run)
-    assert message == "Comity: permitted"
+    assert message == "Comity: The run is permitted."
     assert metadata["comity/outcome"] == "execute"
 
 
@@ -173,7 +173,7 @@ def test_a_held_run_tells_needs_that_change_and_is_released_by_itself(made: Queu
     assert list(made.launched) == [run]
     assert made.tags(run)["hold"] == "released"
     ((message, _),) = made.told(run)
-    assert message == "Comity: permitted"
+    assert message == "Comity: The run is permitted."
 
 
 def test_a_held_run_outlives_its_daemon_and_its_node(tmp_path: Path) -> None:
@@ -197,7 +197,10 @@ def test_a_held_run_can_be_cancelled_and_says_for_what_it_waited(made: Queue, no
     made.instance.run_coordinator.cancel_run(run)
     assert made.status(run) == "CANCELED"
     ((message, metadata),) = made.told(run)
-    assert message == "Cancelled while held. Comity: held; it needs: an approval by health/dpo"
+    assert message == (
+        "The run was canceled while it was on hold."
+        " Comity: The run is on hold. Waiting for: an approval by health/dpo."
+    )
     votes = metadata["comity/votes"]
     assert votes == [{"step": "a", "member": "clinic-south.example", "vote": "defer"}]
     made.turn()
@@ -213,7 +216,7 @@ def test_a_run_is_held_no_longer_than_its_limit(tmp_path: Path, node: FakeNode) 
         assert made.status(run) == "QUEUED"
         made.coordinator.look(since + 101)
         assert made.status(run) == "FAILURE"
-        assert made.told(run)[0][0].startswith("Held for 100 s, which is as long as a run is held.")
+        assert made.told(run)[0][0].startswith("The run exceeded the maximum hold time of 100 s.")
         made.turn()
         assert list(made.launched) == []
 
@@ -263,7 +266,7 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
         tags = made.tags(run)
         assert (tags["outcome"], tags["reason"]) == ("refuse", "purpose_not_allowed")
         ((message, metadata),) = made.told(run)
-        assert message == "Comity: refused: the purpose is not allowed"
+        assert message == "Comity: The run was refused: the purpose is not allowed."
         rows = metadata["comity/table"]
         assert rows == [
             {
@@ -359,7 +362,7 @@ def test_what_is_too_large_for_one_intent_ends_with_a_reason(
     monkeypatch.setattr(asset_facts, "ITEMS_MAX", 3)
     run = submitted(made, "days", partition="mon", last="thu")
     assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-    assert "run it in smaller ranges" in made.told(run)[0][0]
+    assert "Run it in smaller partition ranges" in made.told(run)[0][0]
 
 
 @pytest.mark.quick
@@ -367,7 +370,7 @@ def test_a_partition_that_there_is_not_is_no_reason_to_wait(made: Queue, node: F
     node.otherwise = deferred
     run = submitted(made, "days", partition="sunday")
     assert (made.status(run), made.tags(run)["reason"]) == ("FAILURE", "facts_invalid")
-    assert "there is no partition sunday" in made.told(run)[0][0]
+    assert "Partition sunday does not exist" in made.told(run)[0][0]
     assert node.launches == []
 
 
@@ -545,7 +548,7 @@ def test_without_the_queue_a_deferred_run_ends_and_says_so(tmp_path: Path, node:
         run = made.submit("a")
         assert made.status(run) == "FAILURE"
         ((message, _),) = made.told(run)
-        assert message == "Comity: held; it needs: an approval by health/dpo"
+        assert message == "Comity: The run is on hold. Waiting for: an approval by health/dpo."
 
 
 def test_ungoverned_units_of_a_governed_run_go_along(made: Queue, node: FakeNode) -> None:

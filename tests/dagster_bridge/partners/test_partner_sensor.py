@@ -68,15 +68,15 @@ class Watch:
 def test_a_run_is_asked_for_when_all_is_there_and_for_each_new_version(node: FakeNode) -> None:
     watch = Watch(node)
     assert watch.look() == []
-    assert watch.skipped == f"there is no version yet of {NORTH}, {SOUTH}"
+    assert watch.skipped == f"Waiting for the first version of {NORTH}, {SOUTH}."
     node.published = [version(NORTH, 1)]
     assert watch.look() == []
-    assert watch.skipped == f"there is no version yet of {SOUTH}"
+    assert watch.skipped == f"Waiting for the first version of {SOUTH}."
     node.published = [version(NORTH, 1), version(SOUTH, 2), version("clinic-east.example/released", 7)]
     (first,) = watch.look()
     assert first.partition_key is None
     assert first.tags["comity/partner_versions"] == f"{'01' * 8}, {'02' * 8}"
-    assert (watch.look(), watch.skipped) == ([], "no version is new")
+    assert (watch.look(), watch.skipped) == ([], "No new versions.")
     node.published = [version(NORTH, 1), version(SOUTH, 3)]
     (second,) = watch.look()
     # Of what is not watched nothing is asked for.
@@ -182,7 +182,7 @@ def test_while_the_node_is_down_nothing_is_asked_for_and_nothing_is_lost(
     for way in ways:
         watch.sensor = partner_sensor("pooling", watch=[NORTH], target=[pooled], **way)
         assert watch.look() == []
-        assert watch.skipped.startswith("the node was not asked: ")
+        assert watch.skipped.startswith("Could not query the node: ")
         assert watch.cursor == met
     watch.sensor = up
     node.published[1] = version(SOUTH, 3)
@@ -201,15 +201,15 @@ def test_with_an_exchange_only_what_lies_there_counts(node: FakeNode, tmp_path: 
     watch = Watch(node, exchange=tmp_path)
     publish(NORTH)
     assert watch.look() == []
-    assert watch.skipped == f"there is no version yet of {SOUTH}"
+    assert watch.skipped == f"Waiting for the first version of {SOUTH}."
     publish(SOUTH)
     assert len(watch.look()) == 1
 
 
 def test_what_it_watches_are_partners_assets(node: FakeNode) -> None:
-    with pytest.raises(ConfigError, match="watches nothing"):
+    with pytest.raises(ConfigError, match="has no assets to watch"):
         partner_sensor("pooling", watch=[], target=[pooled], home=node.home)
-    with pytest.raises(ConfigError, match="a partner's asset is MEMBER/PATH"):
+    with pytest.raises(ConfigError, match="a partner's asset as MEMBER/PATH"):
         partner_sensor("pooling", watch=["released"], target=[pooled], home=node.home)
 
 

@@ -108,10 +108,10 @@ def test_what_lies_in_the_exchange_is_what_partners_publish(
     # A record names no types: Dagster's default would say that they are strings.
     assert [(column.name, column.type) for column in columns] == [("time", "unknown"), ("sex", "unknown")]
     assert node.reads == []
-    assert "nothing is published" not in caplog.text
+    assert "No published assets" not in caplog.text
     # This may be a wrong address. Dagster itself would only say that an input does not exist.
     assert partner_assets(node.home, exchange=tmp_path / "exchagne") == []
-    assert f"nothing is published in {tmp_path / 'exchagne'}" in caplog.text
+    assert f"No published assets were found in {tmp_path / 'exchagne'}" in caplog.text
 
 
 @pytest.mark.slow
@@ -157,7 +157,7 @@ def test_a_partition_that_dagster_cannot_hold_stops_nobody(
     node.published = [published("fine"), published(partition)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["fine"]
-    assert "is left out: Dagster does not take it" in caplog.text
+    assert "which Dagster rejected" in caplog.text
     node.published = [published(partition), replace(published(), asset="clinic-south.example/other")]
     (other,) = partner_assets(node.home)
     assert other.key.path[-1] == "other"
@@ -170,7 +170,7 @@ def test_more_partitions_than_are_shown_stop_nobody(
     node.published = [published(str(number), number) for number in range(4)]
     (spec,) = partner_assets(node.home)
     assert spec.partitions_def.get_partition_keys() == ["2", "3"]
-    assert "the newest 2 are kept" in caplog.text
+    assert "Only the newest 2 are listed" in caplog.text
 
 
 def test_definitions_load_while_the_node_is_down(node: FakeNode, home: Path) -> None:
@@ -248,11 +248,11 @@ def test_options_that_exclude_each_other_are_an_error(node: FakeNode) -> None:
     requester = Requester("c1" * 32, lambda _: b"ticket")
     with pytest.raises(ConfigError, match="not both"):
         govern(defs, home=node.home, requester=requester, ticket="somewhere")
-    with pytest.raises(ConfigError, match="not both"):
+    with pytest.raises(ConfigError, match="cannot combine an automation `credential`"):
         govern(defs, home=node.home, requester=requester, credential="c1" * 32)
-    with pytest.raises(ConfigError, match="socket and token"):
+    with pytest.raises(ConfigError, match="`socket` and `token` together"):
         govern(defs, socket=node.socket)
-    with pytest.raises(ConfigError, match=r"takes dg\.Definitions"):
+    with pytest.raises(ConfigError, match=r"expects dg\.Definitions"):
         govern(tables()[0])
 
 

@@ -111,11 +111,11 @@ def test_only_tables_within_their_permits_are_adopted(project):
     why = {each["asset"]: each["why"] for each in report["left_out"]}
     for asset, reason in {
         "listed/all": "'email'",
-        "own/pseudonyms": "no look at a table confirms",
+        "own/pseudonyms": "cannot verify these obligations",
         "own/groups": "min_group_rows",
-        "own/absent": "does not exist",
+        "own/absent": "Cannot find",
         "own/stays": "no rows",
-        "own/frame": "there are no data",
+        "own/frame": "no data was found",
     }.items():
         assert reason in why[asset]
     assert "permit=checked" in node.version("patients")["media_type"]

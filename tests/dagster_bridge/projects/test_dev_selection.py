@@ -116,33 +116,33 @@ def test_what_cannot_be_made_is_left_out_with_what_depends_on_it(project: dg.Def
         "stored",
         "scanned",
         "sent",
-        "check many of trips",
+        "check many on trips",
     }
     assert "{'ops': {'on_request': {'config': {'borough': '...'}}}}" in left["on_request"]
     assert "'warehouse'" in left["stored"]
     assert left["sent"] == "the environment variable A_VARIABLE_THAT_IS_NOT_SET is not set"
     assert "--partition south" in left["clinics"]
-    assert left["report"] == "it is made from on_request"
-    assert left["summary"] == "it is made from clinics"
+    assert left["report"] == "it depends on on_request"
+    assert left["summary"] == "it depends on clinics"
     assert set(part(project, "*", "north").left_out) == {
         "on_request",
         "report",
         "stored",
         "scanned",
         "sent",
-        "check many of trips",
+        "check many on trips",
     }
 
 
 def test_a_selection_of_which_nothing_can_be_made_is_one_sentence(project: dg.Definitions) -> None:
     for select, partition, *phrases in (
-        ("tirps", "", "'tirps' selects no asset", "trips"),
-        ("key:tirps", "", "'key:tirps' selects no asset", "trips"),
+        ("tirps", "", "'tirps' does not match any asset", "trips"),
+        ("key:tirps", "", "'key:tirps' does not match any asset", "trips"),
         ("group:dayly", "", "group:daily"),
-        ("trips and", "", "not a selection", "trips"),
-        ("raw", "", "'raw' selects no asset that the project materializes"),
-        ("zzz", "", "there are", "clinics"),
-        ("on_request", "", "on_request", "needs a configuration"),
+        ("trips and", "", "not a valid asset selection", "trips"),
+        ("raw", "", "'raw' does not match any asset that this project materializes"),
+        ("zzz", "", "Available assets", "clinics"),
+        ("on_request", "", "on_request", "requires run configuration"),
         ("clinics", "west", "clinics", "no partition 'west'"),
         ("clinics", "", "--partition south"),
     ):

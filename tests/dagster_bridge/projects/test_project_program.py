@@ -87,7 +87,7 @@ def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> No
     written(tmp_path / "shop" / "__init__.py", "")
     written(tmp_path / "shop" / "definitions.py", "import sho")
     for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
-        with pytest.raises(ProjectError, match=f"there is no module {missing}:"):
+        with pytest.raises(ProjectError, match=f"No module named {missing}\\."):
             governed(node, tmp_path, module=name, search=[str(tmp_path)])
     # A mistake within the project keeps its traceback.
     with pytest.raises(ModuleNotFoundError):
@@ -124,7 +124,10 @@ def test_definitions_that_are_none_yet(node: FakeNode, tmp_path: Path, end: str)
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (f"{ASSET}\na = dg.Definitions([table])\nb = dg.Definitions()\n", "several Definitions: a, b"),
+        (
+            f"{ASSET}\na = dg.Definitions([table])\nb = dg.Definitions()\n",
+            "more than one Definitions object: a, b",
+        ),
         ("import dagster as dg\n", "no Definitions"),
     ],
 )
@@ -250,9 +253,9 @@ defs = dg.Definitions([table, fails, never], jobs=[dg.define_asset_job("tables",
         dg.Definitions([dg.asset(name="a", required_resource_keys={"r"})(lambda: 1)], resources={"r": broken})
     )
     assert "ZeroDivisionError" in once["outcomes"][0]["message"]
-    with pytest.raises(ProjectError, match="no job 'nightly'"):
+    with pytest.raises(ProjectError, match="Job 'nightly' was not found"):
         run_once(definitions, job="nightly")
-    with pytest.raises(ProjectError, match="selects no asset"):
+    with pytest.raises(ProjectError, match="does not match any asset"):
         run_once(definitions, select="key:nothing")
 
 
