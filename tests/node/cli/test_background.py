@@ -38,7 +38,7 @@ def test_a_detached_node_reports_its_start_and_stops_gracefully() -> None:
                 output, errors = detach(home, "--listen", f"127.0.0.1:{port}", "--json", status=2)
             assert str(port) in errors
             assert json.loads(output)["error"]["code"] == "config_wrong"
-            assert " is ready: listens on " in detach(home)[0]
+            assert " is ready: listening on " in detach(home)[0]
             assert hand_of(home).reader().status()["member"] == "clinic.example"
             pid = listening_process(home.socket)
             assert pid

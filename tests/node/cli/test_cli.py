@@ -160,7 +160,7 @@ def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: P
 
 def test_a_node_alone_waits_for_no_other_member() -> None:
     assert "other member" not in _why_no_vote(0)
-    assert "the records of 1 other member." in _why_no_vote(1)
+    assert "records from 1 other member." in _why_no_vote(1)
 
 
 def test_a_node_alone_needs_no_libp2p(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -202,19 +202,21 @@ def test_a_coalition_from_nothing(place: Path) -> None:
     assert (said["state"], said["unsigned"]) == ("draft", sorted(others))
     assert "tolerates 1 member" in said["tolerance"]
     shown = comity("coalition", "show", file)
-    assert "Waits for the signature of" in shown.output
+    assert "Waiting for signatures from" in shown.output
     join = ("coalition", "join", file, "--home")
     refused = comity(*join, place / drafter, "--json", status=1)
     assert refused.json["error"]["code"] == "epoch_unsigned"
-    assert f"epoch 0 is not in force: {', '.join(sorted(others))} have not signed it" in refused.errors
+    assert (
+        f"epoch 0 is not active yet, because {', '.join(sorted(others))} have not signed it" in refused.errors
+    )
     for member in others:
         comity("coalition", "sign", file, "--home", place / member)
     said = comity("coalition", "show", file, "--json").json
     assert said["complete"]
-    assert "It is complete" in comity("coalition", "show", file).output
+    assert "The file is complete" in comity("coalition", "show", file).output
     fingerprint = said["fingerprint"]
     wrong = comity(*join, place / drafter, "--fingerprint", "0" * 64, status=1)
-    assert "do not join" in wrong.errors
+    assert "Don't join" in wrong.errors
     assert not (place / drafter / "roots.toml").exists()
     for member in FOUR:
         joined = comity(*join, place / member, "--fingerprint", fingerprint[:32], "--json").json
@@ -282,7 +284,7 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
     operator, agent = place / "op.pem", place / "agent.pem"
     for key in (operator, agent):
         assert comity("key", "new", key, "--json").json["public"] == str(companion(key))
-    assert "overwritten" in comity("key", "new", agent, status=2).errors
+    assert "never overwrites" in comity("key", "new", agent, status=2).errors
     above, below = place / "op.bin", place / "agent.bin"
     said = comity(
         *("credential", "issue", "--subject", "operator/7f3a", "--kind", "person", "--home", home),
@@ -327,7 +329,7 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
         *("--out", ticket),
         status=2,
     )
-    assert "not the key that the credential" in wrong.errors
+    assert "doesn't match the credential" in wrong.errors
     revocation = place / "revocation.bin"
     comity(
         *("credential", "revoke", below, "--under", above, "--key", operator, "--home", home),
@@ -342,13 +344,13 @@ def test_a_credential_is_delegated_and_only_narrows(place: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--node-key", "--kind", "person"), "people and agents have a key of their own"),
-        (("--kind", "automation"), "either --public FILE"),
-        (("--node-key", "--kind", "automation", "--under", "x"), "--under and --key go together"),
-        (("--node-key", "--kind", "automation", "--class", "Not A Class"), "Classes are names"),
+        (("--node-key", "--kind", "person"), "People and agents need their own keys"),
+        (("--kind", "automation"), "exactly one of --public FILE"),
+        (("--node-key", "--kind", "automation", "--under", "x"), "--under and --key must be used together"),
+        (("--node-key", "--kind", "automation", "--class", "Not A Class"), "Classes must be names"),
         (("--node-key", "--kind", "automation", "--realm", "staging"), "preview/NAME"),
-        (("--node-key", "--kind", "automation", "--asset", "a//b"), "is not a pattern of assets"),
-        (("--node-key", "--kind", "automation", "--asset", "monthly*"), "is not a pattern of assets"),
+        (("--node-key", "--kind", "automation", "--asset", "a//b"), "Invalid asset pattern"),
+        (("--node-key", "--kind", "automation", "--asset", "monthly*"), "Invalid asset pattern"),
     ],
 )
 def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], said: str) -> None:
@@ -361,9 +363,9 @@ def test_a_wrong_credential_is_not_signed(place: Path, words: tuple[str, ...], s
 
 def test_nobody_credentials_other_organizations_people() -> None:
     assert whole_subject(NORTH, "operator/1") == f"spiffe://{NORTH}/operator/1"
-    with pytest.raises(ConfigError, match="does not belong to"):
+    with pytest.raises(ConfigError, match="doesn't belong to"):
         whole_subject(NORTH, f"spiffe://{SOUTH}/operator/1")
-    with pytest.raises(ConfigError, match="without a person's name"):
+    with pytest.raises(ConfigError, match="doesn't contain a person's name"):
         whole_subject(NORTH, "Jane Doe")
 
 
@@ -456,11 +458,11 @@ def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
         assert words in text
     comity("verify", path, "--roots", roots, "--fingerprint", said["fingerprint"][:32])
     wrong = comity("verify", path, "--roots", roots, "--fingerprint", "ab" * 32, "--json", status=1)
-    assert "not the given one" in wrong.errors
+    assert "does not match the one you provided" in wrong.errors
     assert wrong.json["error"]["code"] == "roots_other"
     for short in ("", " ", said["fingerprint"][:1], said["fingerprint"][:31]):
         refused = comity("verify", path, "--roots", roots, "--fingerprint", short, "--json", status=2)
-        assert "is not a fingerprint" in refused.json["error"]["message"]
+        assert "Invalid fingerprint" in refused.json["error"]["message"]
 
 
 def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: Pooled) -> None:

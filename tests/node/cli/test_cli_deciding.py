@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -103,7 +104,7 @@ async def test_an_explanation_agrees_with_the_step(house):
     answer = await submit(house, measured("released", "patients"))
     assert (explained["outcome"], explained["tier"]) == (answer.outcome, 1) == ("restrict", 1)
     assert [each["columns"] for each in explained["outputs"]] == [each.columns for each in answer.outputs]
-    assert "assuming a context of tier 1" in (await run(house, *words)).output
+    assert "assuming an execution context at trust tier 1" in (await run(house, *words)).output
     lower = await told(house, *words, "--tier", "0", status=1)
     assert lower["outcome"] == "defer"
     assert "trust_slope" in [each["code"] for each in lower["causes"]]
@@ -114,15 +115,15 @@ async def test_an_explanation_agrees_with_the_step(house):
     lifted = await told(house, *guarded, "--tier", "0", status=1)
     assert [[need["code"] for need in lift] for lift in lifted["lifts"]] == [["tier"]]
     text = (await run(house, *guarded, "--tier", "0", status=1)).output
-    assert text.count("an execution context of tier 1 or above") == 1
-    assert "with that, the step would run" in text
+    assert text.count("a runtime with trust tier 1 or higher") == 1
+    assert "once these requirements are met, the step would run" in text
 
 
 async def test_a_purpose_that_no_policy_names_is_refused(house):
     """Rules that restrict a purpose would not apply to a misspelt one."""
     words = ("intent", "explain", "--asset", "plain/a", "--purpose")
     slip = await run(house, *words, "survival_studdy", status=1)
-    assert "no policy names the purpose survival_studdy: did you mean survival_study?" in slip.errors
+    assert "survival_studdy is not defined in any policy. Did you mean survival_study?" in slip.errors
     assert (await told(house, *words, "survival_study"))["warnings"] == []
     await equip(house, purposes=("audit",))
     assert "warning" not in (await run(house, *words, "audit")).errors
@@ -137,18 +138,17 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         under = ("--credential", apart.id.hex())
         words = ("intent", "explain", "--asset", "plain/a", "--purpose", "care", *under)
         text = (await run(house, *words)).output
-        assert "in the execution mode dry_run: it is the only way that serves the purpose" in text
-        assert "assuming a store that keeps versions, and results apart (--irreversible, --not-apart)" in text
+        assert "execution mode dry_run: it is the only execution mode that the purpose allows" in text
+        assert (
+            "retains versions and can isolate results (change with --irreversible or --not-isolated)" in text
+        )
         refused = await run(house, *words, "--not-apart", status=1)
-        assert "this step cannot work in any of these execution modes" in refused.errors
+        assert "does not support any execution mode" in refused.errors
         file = place / "step.json"
         output = OutputForm("plain/a", isolates=False)
         file.write_bytes(msgspec.json.encode(step("plain/a", purpose="care", outputs=[output])))
         from_file = ("intent", "explain", "--step", file, *under)
-        assert (
-            "this step cannot work in any of these execution modes"
-            in (await run(house, *from_file, status=1)).errors
-        )
+        assert "does not support any execution mode" in (await run(house, *from_file, status=1)).errors
         assert (await told(house, *from_file, "--apart"))["way"] == "dry_run"
 
 
@@ -162,7 +162,7 @@ async def test_an_explanation_reads_partitions_as_the_step_does(house):
     assert (await told(house, *words, "plain/by_day"))["outcome"] == "execute"
     assert (await told(house, *words, "plain/by_day@2026-01-02"))["outcome"] == "execute"
     listed = await run(house, "lineage", "show", "plain/by_day", "--limit", "1")
-    assert "name one with --partition KEY" in listed.errors
+    assert "select a partition with --partition KEY" in listed.errors
     # A step that reads several partitions gets those that were made.
     several = [*inputs, InputForm("plain/by_day", "2026-01-03")]
     assert (await submit(house, measured("plain/report", inputs=several))).intent == answer.intent
@@ -184,15 +184,15 @@ async def test_an_explanation_takes_run_and_job_of_the_ticket(place, house):
     assert [each["code"] for each in refused["causes"]] == ["ticket_bound"]
     beyond = (*words, "--asset", "released", "--out", place / "u.bin")
     outside = await run(house, *beyond, "--strict", status=2)
-    assert "only covers" in outside.errors
+    assert "covers only" in outside.errors
     assert not (place / "u.bin").exists()
     (warning,) = (await told(house, *beyond))["warnings"]
-    assert "only covers" in warning
+    assert "covers only" in warning
     foreign = await run(
         *(house, *words, "--asset", "plain/a", "--purpose", "x", "--out", place / "v.bin", "--strict"),
         status=2,
     )
-    assert "is only for care" in foreign.errors
+    assert "is limited to care" in foreign.errors
 
 
 async def operator(house: RunningHouse, place: Path, **changes: str) -> tuple[Path, str]:
@@ -235,41 +235,41 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         key, credential = await approver(south, place, "data-protection-officer")
         # What awaits this organization's people is found at their own node.
         waiting = await run(south, "waiting")
-        assert f"of {NORTH}, for your people's approval" in waiting.output
+        assert f"from {NORTH}, awaiting approval by your organization" in waiting.output
         assert f"comity approve {asked.intent}" in waiting.output
         words = ("approve", asked.intent[:12], "--key", key, "--credential", credential[:16])
         unsigned = await run(south, *words, status=2)
-        assert "add --yes" in unsigned.errors
+        assert "rerun this command with --yes" in unsigned.errors
         shown = await north.ask(lambda client: client.record(asked.intent), "reader")
         for part in (
             f"from {NORTH}/patients, generation 1",
             f"owners {NORTH}; classes health; tier 1",
             f"writes {NORTH}/pooled (pooled)",
-            "no columns are declared",
-            "needs an approval by somebody who holds data-protection-officer",
-            "the rule dpo says approval_missing",
+            "no columns declared",
+            "needs approval from someone with the data-protection-officer authority class",
+            "approval_missing, from the rule dpo",
             "for survival_study",
             f"code {form.code}",
-            f"digest of what is asked: {shown['header']['body']['digest']}",
+            f"request digest: {shown['header']['body']['digest']}",
         ):
             assert part in unsigned.output, part
         assert r'run "run of\xa0 the day"' in unsigned.output
-        assert "nobody can be asked here" in json.dumps(await told(south, *words, status=2))
+        assert "cannot prompt for confirmation" in json.dumps(await told(south, *words, status=2))
         signed = await told(south, *words, "--yes")
         assert (signed["told"], signed["notes"]) == ([NORTH], [])
         decided = await north.ask(lambda client: client.step(asked.intent, 10.0))
         assert decided.outcome == "execute"
-        await until_printed(south, "Nothing waits.", "waiting")
-        assert (await run(south, "waiting")).output == "Nothing waits.\n"
+        await until_printed(south, "Nothing is waiting.", "waiting")
+        assert (await run(south, "waiting")).output == "Nothing is waiting.\n"
         # The decision is known here as soon as it is held here.
         await run(south, "record", "show", decided.permit)
         assert (await told(south, "intent", "show", asked.intent))["standing"] == "permitted"
         late = await told(south, *words, "--yes")
-        assert "permitted already" in late["notes"][0]
+        assert "status is permitted" in late["notes"][0]
         wrong = await run(south, "approve", decided.permit[:16], *words[2:], "--yes", status=2)
-        assert "is the beginning of the id of a permit, but an intent is needed here" in wrong.errors
+        assert "matches a permit, but an intent is required" in wrong.errors
         wrong = await run(south, "approve", decided.permit, *words[2:], "--yes", status=1)
-        assert "is of kind permit, but an intent is needed here" in wrong.errors
+        assert re.search(r"Expected an intent, but .* is a record of kind permit", wrong.errors)
 
 
 async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place: Path) -> None:
@@ -278,10 +278,10 @@ async def test_an_approval_that_will_not_count_is_said_before_it_is_signed(place
         key, credential = await operator(south, place, class_="data-protection-officer")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await told(south, *words, "--out", place / "a")
-        assert "does not allow approvals" in said["notes"][0]
-        assert "issue one with --action approve" in said["notes"][0]
-        assert f"does not cover {NORTH}/pooled" in said["notes"][1]
-        assert "is only for care" in said["notes"][2]
+        assert "doesn't allow approvals" in said["notes"][0]
+        assert "Issue a credential with --action approve" in said["notes"][0]
+        assert f"doesn't cover {NORTH}/pooled" in said["notes"][1]
+        assert "is limited to other purposes (care)" in said["notes"][2]
 
 
 async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> None:
@@ -290,17 +290,23 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         key, credential = await approver(south, place, "data-steward")
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await run(south, *words, status=1)
-        assert "It changes nothing: wanted is somebody who holds data-protection-officer" in said.output
-        useless = "which changes nothing: wanted is somebody who holds data-protection-officer"
+        assert (
+            "This record has no effect: the approval must come from the authority class data-protection-officer"
+            in said.output
+        )
+        useless = "this approval has no effect: the approval must come from the authority class data-protection-officer"
         for house in (north, south):
             await until_printed(house, useless, "why", asked.intent)
         said = await run(south, *words, "--decline", "no", status=1)
-        assert "It changes nothing: no intent here waits for an approval that this credential" in said.output
+        assert (
+            "This record has no effect: no intent on this node is waiting for an approval that this credential"
+            in said.output
+        )
         credentials = await told(north, "credential", "list", "--member", NORTH)
         own = next(row["credential"] for row in credentials if row["subject_kind"] == "automation")
         await run(north, "credential", "revoke", own)
         said = await run(south, *words, status=1)
-        assert "It changes nothing: the credential of the requester is not in order" in said.output
+        assert "This record has no effect: the requester's credential is invalid" in said.output
 
 
 async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within(place: Path) -> None:
@@ -337,9 +343,9 @@ async def test_short_ids_work_wherever_an_id_is_taken(place, house):
         assert said["id"] == first[name]
     for words in (("decision", "show"), ("decision", "show", "--working")):
         wrong = await run(house, *words, first["actuation"], status=1)
-        assert "is of kind actuation, but a decision" in wrong.errors
+        assert re.search(r"Expected a decision.* is a record of kind actuation", wrong.errors)
     unknown = await run(house, "record", "show", "0" * 12, status=2)
-    assert "holds no record whose id begins with 000000000000" in unknown.errors
+    assert "has no record with an ID that starts with 000000000000" in unknown.errors
     bundle = place / "b.bundle"
     said = await told(house, "lineage", "export", first["permit"][:10], "--out", bundle)
     assert said["targets"] == [first["permit"]]
@@ -352,9 +358,9 @@ async def test_a_bundle_is_written_over_a_file_only_by_force_and_never_over_a_de
     out.write_text("mine")
     os.mkfifo(pipe)
     words = ("lineage", "export", "plain/by_day", "--out")
-    assert "repeat the command with --force" in (await run(house, *words, out, status=2)).errors
+    assert "Use --force to overwrite" in (await run(house, *words, out, status=2)).errors
     assert out.read_text() == "mine"
-    assert "not a file" in (await run(house, *words, pipe, "--force", status=2)).errors
+    assert "not a regular file" in (await run(house, *words, pipe, "--force", status=2)).errors
     assert pipe.is_fifo()
     assert (await told(house, *words, out, "--force"))["bytes"] == out.stat().st_size
     printed = (await run(house, *words, out, "--force")).output.partition("To verify it: comity ")[2]
@@ -378,7 +384,7 @@ async def test_several_partitions_are_listed_and_none_is_chosen(place, house):
     words = ("lineage", "export", "plain/by_day", "--out", out, "--force", "--partition")
     assert "partition 2026-01-02" in (await run(house, *words, "2026-01-02")).output
     absent = await run(house, *words, "2026-01-03", status=1)
-    assert "nothing of the partition '2026-01-03'" in absent.errors
+    assert "no record of partition '2026-01-03'" in absent.errors
     for listing in ("intent", "decision"):
         text = (await run(house, listing, "list")).output
         assert "plain/by_day@2026-01-01" in text
@@ -406,17 +412,17 @@ async def test_names_that_nobody_published_are_warned_of(house):
     assert sound["warnings"] == []
     renew = (*AUTOMATION, "--class", "data-steward", "--previous", sound["credential"])
     wider = (await run(house, *renew)).errors
-    assert "To keep the limit, add --purpose care\n" in wider
-    assert f"To keep the limit, add --asset {NORTH}/released\n" in wider
+    assert "To keep the previous limit, add: --purpose care\n" in wider
+    assert f"To keep the previous limit, add: --asset {NORTH}/released\n" in wider
     assert wider.count("warning") == 2
     assert (await run(house, *renew, "--purpose", "care", "--asset", "released")).errors == ""
     consent = await run(house, "owner-policy", "publish", "--consent", "relased=standing:30")
     assert "did you mean released?" in consent.errors
-    assert "every other class is live" in consent.output
+    assert "all other classes are live" in consent.output
     for words, part in (
-        (("--asset", "nosuch.example/foo"), "no member nosuch.example"),
+        (("--asset", "nosuch.example/foo"), "member nosuch.example was not found"),
         (("--asset", f"{NORTH}/relased"), "did you mean released?"),
-        (("--asset", "released"), f"read as {NORTH}/released"),
+        (("--asset", "released"), f"interpreted as {NORTH}/released"),
         (("--asset", f"{NORTH}/released", "--purpose", "survival_stdy"), "did you mean survival_study?"),
     ):
         said = await run(house, "transition", "publish", *words, "--strict", status=2)
@@ -443,7 +449,7 @@ async def test_transitions_are_listed_and_taken_back(house):
     assert row["state"] == "revoked"
     (credential,) = await told(house, "credential", "list")
     wrong = await run(house, "transition", "withdraw", credential["credential"], status=2)
-    assert "and this command revokes a transition" in wrong.errors
+    assert "but this command can only revoke a transition" in wrong.errors
 
 
 async def test_a_revocation_says_whose_and_what_is_left(house):
@@ -454,11 +460,11 @@ async def test_a_revocation_says_whose_and_what_is_left(house):
     )
     (older,) = {row["credential"] for row in await told(house, "credential", "list")} - {newer["credential"]}
     said = await run(house, "credential", "revoke", newer["credential"][:16])
-    assert f"of spiffe://{NORTH}/node/n1" in said.output
-    assert f"the newest credential that is left: {older[:16]}" in said.output
-    assert "revoked before" in (await run(house, "credential", "revoke", newer["credential"])).output
+    assert f"for spiffe://{NORTH}/node/n1" in said.output
+    assert f"the newest remaining credential: {older[:16]}" in said.output
+    assert "already been revoked" in (await run(house, "credential", "revoke", newer["credential"])).output
     last = await run(house, "credential", "revoke", older[:8])
-    assert "no other credential for runs without a ticket" in last.output
+    assert "no other credential for runs without a launch ticket" in last.output
 
 
 async def test_a_refusal_is_told_from_a_restriction(house):
@@ -471,9 +477,9 @@ async def test_a_refusal_is_told_from_a_restriction(house):
     assert [cause.code for cause in explained.causes] == ["credential_bound"]
     for words in (("decision", "show"), ("why",)):
         text = (await run(house, *words, answer.intent[:12])).output
-        assert "because the credential of" in text
-        assert "moreover restricted: the rule quasi-identifiers says quasi_identifier" in text
-        assert "because the rule quasi-identifiers" not in text
+        assert "because the credential for" in text
+        assert re.search(r"also restricted: quasi_identifier.*, from the rule quasi-identifiers", text)
+        assert "because quasi_identifier" not in text
 
 
 async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> None:
@@ -488,8 +494,8 @@ async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> No
         # People who are asked to approve it read the restriction, too.
         for words in (("waiting",), ("why", answer.intent), ("intent", "show", answer.intent)):
             text = (await run(house, *words)).output
-            assert "because the rule dpo says approval_missing" in text
-            assert "moreover restricted: the rule counts says a_low_count" in text
+            assert "because approval_missing, from the rule dpo" in text
+            assert "also restricted: a_low_count, from the rule counts" in text
 
 
 @pytest.mark.quick
@@ -502,10 +508,10 @@ def test_rules_that_leave_no_column_are_the_reason_for_a_refusal() -> None:
     assert [because(refused, each) for each in refused["causes"]] == [
         "because",
         "because",
-        "moreover restricted:",
+        "also restricted:",
     ]
     refused["causes"][0] = cause("marketing", "refuse")
-    assert because(refused, columns) == "moreover restricted:"
+    assert because(refused, columns) == "also restricted:"
 
 
 @pytest.mark.quick
@@ -524,7 +530,7 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
     home = homes[NORTH]
     # With the operator's token, nobody would notice.
     home.token("operator").unlink()
-    for data, part in ((b"", "is empty"), (None, "cannot be read")):
+    for data, part in ((b"", "is empty"), (None, "Cannot read the token file")):
         home.token("reader").write_bytes(data) if data is not None else home.token("reader").unlink()
         said = comity("node", "status", "--home", home.path, status=2)
         assert "tokens/reader" in said.errors

@@ -59,11 +59,11 @@ def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (("coalition", "propose", "x", "--days", "2027-01-31"), "write an integer from 1 to 30"),
-        (("coalition", "roots", "--epoch", "x"), "write an integer from 0 on"),
-        (("node", "status", "--within", "soon"), "write a number from 0"),
+        (("coalition", "propose", "x", "--days", "2027-01-31"), "expected an integer between 1 and 30"),
+        (("coalition", "roots", "--epoch", "x"), "expected an integer of at least 0"),
+        (("node", "status", "--within", "soon"), "expected a number between 0"),
         (("node", "status", "--until", "x"), "'--until': 'x' is not one of 'quorum', 'all'"),
-        (("key", "stolen", "node", "--since", "31.1.2026"), "write 2026-01-31, or 2026-01-31T18:00:00"),
+        (("key", "stolen", "node", "--since", "31.1.2026"), "such as 2026-01-31 or 2026-01-31T18:00:00"),
     ],
 )
 def test_a_wrong_value_is_answered_with_the_values_that_are_possible(
@@ -94,7 +94,7 @@ def test_settings_are_checked_without_a_start(place: Path) -> None:
     assert "did you mean security?" in comity("config", "check", "--home", home.path, status=2).errors
     home.config.write_text(text)
     public = companion(home.key("organization"))
-    with pytest.raises(ConfigError, match="this is not a private key"):
+    with pytest.raises(ConfigError, match="is not a private key"):
         load_key(public)
     home.key("transport").chmod(0o644)
     assert "chmod 600" in comity("config", "check", "--home", home.path, status=2).errors
@@ -110,7 +110,7 @@ def test_wrong_options_are_status_2() -> None:
 def test_a_key_is_stolen_since_no_time_that_is_still_to_come() -> None:
     for whose in ("node", "agent/a1"):
         said = comity("key", "stolen", whose, "--since", "2999-01-31", status=2)
-        assert "--since 2999-01-31T00:00:00Z is in the future: it is 2" in said.errors
+        assert "--since 2999-01-31T00:00:00Z is in the future. The current time is 2" in said.errors
 
 
 def test_a_wrong_option_is_said_to_programs_too() -> None:
@@ -151,14 +151,18 @@ def test_errors_name_the_file_and_what_to_do(place: Path) -> None:
         ),
         (
             ("coalition", "join", north.coalition, *home, "--fingerprint", "00" * 32),
-            ("coalition.toml: its fingerprint is", "do not join"),
+            ("coalition.toml is", "does not match the one you provided", "Don't join"),
             1,
         ),
-        (("key", "new", place / "nowhere/key"), (f"the folder {place / 'nowhere'} does not exist",), 2),
-        (("node", "init", "--member", "Bad Name", place / "x"), ("'Bad Name' is not the organization",), 2),
-        (("verify", bundle, "--roots", north.roots), ("no.bundle: not a bundle",), 1),
-        (("record", "show", "zz", *home), ("this file does not exist, and it is not an id",), 2),
-        (("decision", "show", "zzzzzzz", *home), ("is not an id: give 64 hex digits",), 2),
+        (("key", "new", place / "nowhere/key"), (f"the directory {place / 'nowhere'} does not exist",), 2),
+        (
+            ("node", "init", "--member", "Bad Name", place / "x"),
+            ("expected the organization's domain", "got 'Bad Name'"),
+            2,
+        ),
+        (("verify", bundle, "--roots", north.roots), ("no.bundle: This is a text file, not a bundle",), 1),
+        (("record", "show", "zz", *home), ("zz is neither an existing file nor a valid ID",), 2),
+        (("decision", "show", "zzzzzzz", *home), ("is not a valid ID. Specify all 64 hex digits",), 2),
     )
     for words, parts, status in cases:
         said = comity(*words, status=status)
@@ -177,7 +181,7 @@ def test_a_file_whose_signatures_do_not_check_is_named(place: Path) -> None:
     write_coalition(forged, replace(file, records=(*others, epoch)))
     for words in (("show",), ("sign",), ("join",)):
         said = comity("coalition", *words, forged, "--home", home.path, status=2)
-        assert "forged.toml: the coalition file does not verify" in said.errors
+        assert "forged.toml: The coalition file failed verification" in said.errors
 
 
 def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> None:

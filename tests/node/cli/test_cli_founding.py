@@ -65,12 +65,15 @@ def edit(file: Path, old: str, new: str) -> None:
 
 @pytest.mark.quick
 def test_a_coalition_of_one_is_sent_to_nobody(place: Path, homes: dict[str, Home]) -> None:
-    assert f"Next: send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
+    assert f"Next, send {place / 'co.toml'} to {SOUTH}." in draft(place, homes).output
     alone = {NORTH: homes[NORTH]}
     text = draft(place, alone, "--force").output
-    assert "It is complete" in text
+    assert "The file is complete" in text
     assert "send" not in text
-    assert f"Next: comity coalition join {place / 'co.toml'} --home {homes[NORTH].path}" in text
+    assert (
+        f"Next, activate the change:\n  comity coalition join {place / 'co.toml'} --home {homes[NORTH].path}"
+        in text
+    )
 
 
 # What is shown
@@ -80,14 +83,14 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
     draft(place, homes, "--publisher", SOUTH)
     text = comity("coalition", "show", place / "co.toml").output
     for words in (
-        "2 members, 0 faults tolerated, a quorum is 2",
-        f"Publishers of reference values: {SOUTH}",
+        "2 members, quorum of 2, tolerates 0 faulty members",
+        f"Reference value publishers: {SOUTH}",
         "data-protection-officer",
         "quasi-identifiers  restrict  include",
         "*/patients  health",
         "inst: quasi_identifier, time: plain, status: plain",
         "survival_study",
-        "quasi-identifiers says to people: Columns by which somebody could be recognised are left out.",
+        "Message for rule quasi-identifiers: Columns by which somebody could be recognised are left out.",
     ):
         assert words in text, words
     assert "when {" not in text
@@ -105,7 +108,7 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
     assert [(m["member"], m["signed"]) for m in said["members"]] == [(NORTH, True), (SOUTH, False)]
     # Who signs sees them first.
     signed = comity("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path).output
-    assert signed.index("quasi-identifiers") < signed.index("It is complete")
+    assert signed.index("quasi-identifiers") < signed.index("The file is complete")
     # And of the home, too.
     join(place / "co.toml", homes.values())
     assert "quasi-identifiers" in comity("coalition", "show", "--home", homes[SOUTH].path).output
@@ -154,9 +157,9 @@ def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, Ho
     write_coalition(file, less)
     before = file.read_bytes()
     said = comity("coalition", "sign", file, "--home", homes[SOUTH].path, status=2)
-    assert "co.toml: the file lacks the policy" in said.errors
+    assert "co.toml: The draft cannot be reviewed, because the file is missing the policy" in said.errors
     assert file.read_bytes() == before
-    assert "so it cannot be shown" in comity("coalition", "show", file).output
+    assert "Cannot show the policy" in comity("coalition", "show", file).output
 
 
 # What is drafted
@@ -188,7 +191,7 @@ def test_an_epoch_in_which_nothing_changes_is_not_drafted(place: Path, homes: di
     founded(place, homes)
     words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path)
     said = comity(*words, "--out", place / "next.toml", status=2)
-    assert "nothing would change" in said.errors
+    assert "these policies are already active" in said.errors
     assert not (place / "next.toml").exists()
     edit(place / "site/taxonomy.toml", "weight = 600000", "weight = 500000")
     comity(*words, "--taxonomy", place / "site/taxonomy.toml", "--out", place / "next.toml")
@@ -217,7 +220,7 @@ def test_nothing_is_written_over_without_force(place: Path, homes: dict[str, Hom
 @pytest.mark.quick
 def test_a_quorum_that_cannot_be_says_which_can(place: Path, homes: dict[str, Home]) -> None:
     said = draft(place, homes, "--quorum", "3", status=2)
-    assert "a quorum of 3 of 2 members is not possible: it has to be at least 2" in said.errors
+    assert "Invalid quorum 3 for 2 members. The quorum must be between 2" in said.errors
 
 
 def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
@@ -225,17 +228,17 @@ def test_a_draft_with_only_a_loopback_address_warns(place: Path) -> None:
     homes = {NORTH: make_member(place, NORTH), SOUTH: make_member(place, SOUTH, listen="127.0.0.1:4001")}
     said = draft(place, homes, "--json").json["warnings"]
     assert [(each["file"], each["code"]) for each in said] == [("addresses", "cannot_meet")]
-    assert said[0]["message"].endswith("only if all nodes run on one machine")
+    assert said[0]["message"].endswith("only if all nodes run on the same machine")
     # An unsigned member's node has no certificate, which is not said beside that it has not signed.
     text = comity("coalition", "show", place / "co.toml").output
-    assert "Waits for the signature" in text
+    assert "Waiting for signatures" in text
     assert "No certificate yet" not in text
 
 
 @pytest.mark.quick
 def test_a_member_without_a_dot_is_said(place: Path) -> None:
     said = comity("node", "init", "--member", "beta", place / "beta", "--json").json
-    assert any("beta has no dot" in note for note in said["notes"])
+    assert any("beta does not look like a domain" in note for note in said["notes"])
     assert comity("node", "init", "--json", status=2).json["error"]["code"] == "option_wrong"
 
 
@@ -243,15 +246,15 @@ def test_a_file_of_another_kind_is_called_what_it_is(place: Path, homes: dict[st
     file = founded(place, homes)
     card, roots = homes[NORTH].card, homes[NORTH].roots
     words: tuple[tuple[tuple[object, ...], str], ...] = (
-        (("coalition", "show", card), "card.toml: this is the card of a node, not a coalition file"),
-        (("coalition", "show", roots), "roots.toml: this is a roots file, not a coalition file"),
+        (("coalition", "show", card), "card.toml: expected a coalition file, but this is a node card"),
+        (("coalition", "show", roots), "roots.toml: expected a coalition file, but this is a roots file"),
         (
             ("coalition", "admit", place / "site/taxonomy.toml", "--home", homes[NORTH].path),
-            "taxonomy.toml: this is a taxonomy, not the card of a node",
+            "taxonomy.toml: expected a node card, but this is a taxonomy file",
         ),
-        (("policy", "lint", place / "site/taxonomy.toml"), "this is a taxonomy, not a policy"),
-        (("taxonomy", "check", place / "site/policy.toml"), "this is a policy, not a taxonomy"),
-        (("verify", file, "--roots", file), "co.toml: this is a coalition file, not a roots file"),
+        (("policy", "lint", place / "site/taxonomy.toml"), "expected a policy file, but this is a taxonomy"),
+        (("taxonomy", "check", place / "site/policy.toml"), "expected a taxonomy file, but this is a policy"),
+        (("verify", file, "--roots", file), "co.toml: expected a roots file, but this is a coalition file"),
     )
     for command, message in words:
         assert message in comity(*command, status=2).errors
@@ -325,7 +328,7 @@ def test_roots_of_every_epoch_are_kept_and_are_the_same_for_all(place: Path, hom
     assert said["fingerprint"] in first
     assert parse_roots(first).epoch_number == said["epoch_number"] == 0
     refused = comity("coalition", "roots", "--epoch", "2", "--home", north.path, status=2)
-    assert "there are 0 to 1" in refused.errors
+    assert "known epochs are 0 to 1" in refused.errors
 
 
 def test_a_bundle_that_ends_before_the_pin_names_the_way_out(tmp_path: Path, story: Pooled) -> None:
@@ -346,11 +349,11 @@ def test_what_is_no_bundle_is_called_what_it_is(tmp_path: Path, story: Pooled) -
     whole = story.bundle().encoded()
     middle = len(whole) // 2
     for data, words in (
-        (b"", "the file is empty"),
-        (roots.read_bytes(), "not a bundle: this is a text file"),
-        (whole[:-10], "cut short"),
-        (whole + b"\x00", "damaged"),
-        (b"\x81\xa1a\x01", "the right format, but other parts"),
+        (b"", "The file is empty"),
+        (roots.read_bytes(), "This is a text file, not a bundle"),
+        (whole[:-10], "truncated"),
+        (whole + b"\x00", "corrupted"),
+        (b"\x81\xa1a\x01", "valid MessagePack, but has a different structure"),
         (bytes(middle) + whole[middle:], "not a bundle"),
         (whole.replace(b"production", b"Production", 1), "cannot be read"),
     ):
@@ -380,11 +383,11 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
         before = {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file()}
         assert comity("coalition", "join", file, "--home", home.path, status=1).output == ""
         said = comity("coalition", "join", file, "--home", home.path, "--json", status=1)
-        assert f"epoch 1 is not in force: {SOUTH} has not signed it" in said.errors
-        assert "Nothing changed: this node stays at epoch 0" in said.errors
+        assert f"epoch 1 is not active yet, because {SOUTH} has not signed it" in said.errors
+        assert "Nothing was changed, and this node remains at epoch 0" in said.errors
         assert said.json["error"]["code"] == "epoch_unsigned"
         # The next command can be typed at the home that has to sign.
-        own = f"Next: comity coalition sign {file} --home {home.path}; then"
+        own = f"Next, run `comity coalition sign {file} --home {home.path}`, then"
         assert (own in said.errors) == (home == homes[SOUTH])
         assert {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file()} == before
     comity("coalition", "sign", file, "--home", homes[SOUTH].path)
@@ -401,13 +404,16 @@ def test_who_joins_by_a_file_with_an_unsigned_epoch_is_told_which_one_it_has(
     join(place / "co.toml", [homes[NORTH]])
     file = next_epoch(place, homes)
     said = comity("coalition", "join", file, "--home", homes[SOUTH].path).output
-    assert f"Only epoch 0 was joined: epoch 1 is not in force: {SOUTH} has not signed it" in said
+    assert f"Joined only up to epoch 0: epoch 1 is not active yet, because {SOUTH} has not signed it" in said
     comity("coalition", "join", file, "--home", homes[SOUTH].path, status=1)
     # Who is a member only by the unsigned epoch is told who has still to sign.
     uni = make_member(place, UNI)
     comity("coalition", "admit", uni.card, "--home", homes[SOUTH].path, "--out", place / "more.toml")
     refused = comity("coalition", "join", place / "more.toml", "--home", uni.path, status=1).errors
-    assert f"epoch 1 is not in force: {NORTH}, {UNI} have not signed it. Nothing changed. Next:" in refused
+    assert (
+        f"epoch 1 is not active yet, because {NORTH}, {UNI} have not signed it. Nothing was changed. Next,"
+        in refused
+    )
 
 
 @pytest.mark.quick
@@ -416,7 +422,7 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     assert "new certificate" not in comity(*words, "--days", 20).output
     said = comity(*words).output
-    assert "The file has a new certificate for this node" in said
+    assert "Added a new certificate for this node" in said
     assert "Nothing changed" in comity(*words).output
 
 
@@ -425,22 +431,22 @@ def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, ho
     home = homes[NORTH]
     before = {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()}
     said = comity("coalition", "join", file, "--home", home.path).output
-    assert f"Nothing changed: {home.path} belongs to epoch 0 already." in said
-    assert f"{file} has no later configuration version." in said
+    assert f"Nothing changed. The node in {home.path} is already on epoch 0." in said
+    assert f"{file} does not contain a newer epoch." in said
     assert "Wrote" not in said
     assert {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()} == before
     assert comity("coalition", "join", file, "--home", home.path, "--json").json["changed"] is False
     said = comity("coalition", "sign", file, "--home", home.path).output
-    assert "Nothing changed: epoch 0 is signed by all, and the certificate of this node is in it." in said
+    assert "Nothing changed. Epoch 0 is fully signed, and the file already contains this node's" in said
     newer = next_epoch(place, homes)
     said = comity("coalition", "sign", newer, "--home", home.path).output
-    assert f"Nothing changed: {NORTH} has signed epoch 1 already." in said
+    assert f"Nothing changed, because {NORTH} has already signed epoch 1." in said
     assert comity("coalition", "sign", newer, "--home", home.path, "--json").json["changed"] is False
     copy = place / "copy.toml"
     copy.write_bytes(newer.read_bytes())
     written = newer.stat().st_mtime_ns
     said = comity("coalition", "merge", newer, copy).output
-    assert f"Nothing changed: the other files add nothing to {newer}." in said
+    assert f"Nothing changed. {newer} already contains everything in the other files." in said
     assert "Wrote" not in said
     assert newer.stat().st_mtime_ns == written
     said = comity("coalition", "merge", newer, copy, "--out", place / "merged.toml").output
@@ -459,7 +465,7 @@ def test_a_second_draft_of_an_epoch_says_which_one_it_replaces(place: Path, home
     edit(place / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
     words = ("policy", "publish", place / "site/policy.toml", "--home", homes[NORTH].path, "--out")
     said = comity(*words, place / "next.toml").output
-    assert "another draft of epoch 1 was made here before, and no member signs both" in said
+    assert "a different draft of epoch 1 was created earlier from this node directory" in said
     # What the warning says is so: a member signs one successor of an epoch.
     refused = comity("coalition", "sign", place / "next.toml", "--home", homes[SOUTH].path, status=2).errors
-    assert "has signed another epoch 1 here" in refused
+    assert "has already signed a different draft of epoch 1" in refused

@@ -137,7 +137,7 @@ async def test_a_command_that_waits_says_for_what_on_a_terminal_alone(place: Pat
         home = homes[NORTH].path
         status, output, terminal = await trio.to_thread.run_sync(on_terminal, home)
         assert status == 1
-        assert "waiting: 1 member reachable, 2 are needed" in terminal
+        assert "waiting: 1 member reachable, 2 required" in terminal
         assert "waiting:" not in output
         plain = await trio.to_thread.run_sync(waited, home)
         assert (plain[0], plain[2]) == (1, "")

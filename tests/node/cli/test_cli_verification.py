@@ -35,7 +35,7 @@ async def test_bytes_that_are_others_fail_and_the_version_goes_back(place: Path)
         assert (untouched["generation"], untouched["state"]) == (2, "promoted")
         wrong = await run(house, "verification", "publish", "plain/a", "--failed", "--file", file, status=1)
         assert "content_changed: " in wrong.output
-        assert "it counts" in wrong.output
+        assert "The version is invalidated" in wrong.output
         listed = (await run(house, "verification", "list", "plain/a", "--json")).json
         assert (listed["generation"], listed["said"]) == (1, [])
         shown = (await run(house, "lineage", "show", "plain/a", "--json")).json
@@ -53,7 +53,7 @@ async def test_what_was_said_is_listed_and_taken_back(place: Path) -> None:
         assert "quarantined" in listed.output
         assert "row_count_wrong" in listed.output
         told = await run(house, "lineage", "show", said["actuation"])
-        assert "quarantined: may not be used, actuation_quarantined, verification_failed" in told.output
+        assert "quarantined: must not be used (actuation_quarantined, verification_failed" in told.output
         back = [
             (await run(house, "verification", "withdraw", said["verification"][:16], "--json")).json
             for _ in (1, 2)
@@ -66,15 +66,15 @@ async def test_what_was_said_is_listed_and_taken_back(place: Path) -> None:
 
 MISTAKES = [
     (("publish", "plain/a"), "--file"),
-    (("publish", "plain/a", "--failed", "--passed"), "not both"),
+    (("publish", "plain/a", "--failed", "--passed"), "cannot be used together"),
     (
         ("publish", "plain/a", "--failed", "--check", "No Code!"),
-        "No Code!' is not a code: write small letters",
+        "No Code!' is not a valid code. Use up to 64 lowercase letters",
     ),
     (("publish", "plain/a", "--file", "/no/such/file"), "/no/such/file"),
-    (("publish", "plain/none", "--failed"), "no record of how"),
-    (("list", "plain/none"), "no record of how"),
-    (("withdraw", "00" * 32), "holds no verification 000000"),
+    (("publish", "plain/none", "--failed"), "no materialization record"),
+    (("list", "plain/none"), "no materialization record"),
+    (("withdraw", "00" * 32), "no verification with the ID 000000"),
 ]
 
 

@@ -209,7 +209,7 @@ def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(shared: dict[st
     # The key that signs is given up: what is to come has to sign, too.
     north.comity(*words, "--add", place / "second.pub.json", status=2)
     drafted = north.comity(*words, "--add", place / "second.pem")
-    assert "The votes of your node do not count from then on" in " ".join(drafted["consequences"])
+    assert "your node's votes will be ignored" in " ".join(drafted["consequences"])
     for member in (SOUTH, INSTITUTE, BOARD):
         shared[member].comity("coalition", "sign", draft)
     for organization in shared.values():
@@ -224,9 +224,9 @@ def test_a_stolen_key_of_an_organization_is_replaced_by_an_epoch(shared: dict[st
         )
         assert not said["quorum_reachable"]
         (problem,) = [row["problem"] for row in said["members"] if row["member"] == NORTH]
-        assert "dropped the key that signed" in problem
+        assert "removed the key that signed" in problem
     text = comity("node", "status", "--home", north.home).output
-    assert f"a quorum is 3: the votes of {NORTH} do not count, so nothing can be decided." in text
+    assert f"(3 required for a quorum): votes from {NORTH} are not being counted" in text
     start(board)
     assert {row["state"] for row in north.comity("credential", "list", "--member", NORTH)} == {"void"}
     north.comity("key", "renew", "--organization-key", old, status=2)
@@ -279,7 +279,7 @@ def test_a_node_directory_that_was_put_back_signs_nothing_until_its_key_is_renew
         shutil.rmtree(north.home)
         subprocess.run(["cp", "-a", copy, north.home], check=True)
         start(north)
-        with pytest.raises(NodeError, match="its disk was set back") as raised:
+        with pytest.raises(NodeError, match="its disk was reverted") as raised:
             north.step("released")
         north.kill()
         assert comity(*shlex.split(raised.value.hint.split("`")[1])[1:], "--json", status=0).json["set_back"]

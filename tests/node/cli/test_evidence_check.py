@@ -94,24 +94,24 @@ def test_files_are_read_as_people_save_them(saved, form):
 def test_only_the_root_of_a_chain_is_trusted(saved):
     made = made_evidence.snp(NONCE, T, revoked=True)
     quoted, chain, revoked = saved(encode(made.quoted), *made.endorsements)
-    assert "is revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
+    assert "has been revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
 
 
 def test_the_lines_and_the_next_step_are_printed(saved):
     quoted, root = saved(encode(QUOTED), ROOT.certificate)
     said = " ".join(check(quoted, "--root", root).output.split())
     verdict = verify("tpm2", QUOTED, VerifierContext(T))
-    assert said.count("decides") == said.count("decides tier 2 maker") == 1
+    assert said.count("lowest") == said.count("lowest tier 2 maker") == 1
     assert "at most tier 2." in said
     assert "challenges" in said
     assert f"pcr7 {verdict.boot['pcr7'].hex()}" in said
     assert said.endswith(f"--platform {platform_of('tpm2', verdict).hex()} --firmware {verdict.firmware}")
-    assert "decides tier 1  maker" in check(quoted).output
+    assert "lowest  tier 1  maker" in check(quoted).output
     assert (
-        "decides tier 1  firmware" in check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output
+        "lowest  tier 1  firmware" in check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output
     )
     refused = check(quoted, "--nonce", "0xabcd", status=1).output
-    assert "decides tier 0  nonce" in refused
+    assert "lowest  tier 0  nonce" in refused
     assert "--platform" not in refused
 
 
@@ -130,21 +130,21 @@ def test_the_files_of_tpm2_quote_are_joined(saved):
             ROOT.certificate,
         )
         assert check(*files, "--root", root, "--json").json["tier"] == 2
-    assert "lacks its signature" in check(*files[:-1], status=2).errors
+    assert "missing: signature" in check(*files[:-1], status=2).errors
 
 
 def test_wrong_input_is_explained(saved, tmp_path):
     quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
     for words, message in (
-        ((empty,), "is not evidence"),
-        ((certificate, quoted), "Name the evidence first"),
-        ((large,), "more than"),
+        ((empty,), "is not recognized as"),
+        ((certificate, quoted), "Pass the evidence file first"),
+        ((large,), "is larger than"),
         ((tmp_path / "absent",), "No such file"),
-        ((quoted, "--root", empty), "has no certificate"),
-        ((quoted, "--nonce", "abc"), "is not hex"),
-        ((quoted, "--nonce", ""), "is not hex"),
+        ((quoted, "--root", empty), "does not contain a root certificate"),
+        ((quoted, "--nonce", "abc"), "is not valid hex"),
+        ((quoted, "--nonce", ""), "is not valid hex"),
         ((quoted, "--firmware", "3.0.8"), "tpm-ifx:NUMBER"),
-        ((quoted, "--at", "yesterday"), "is not a time"),
+        ((quoted, "--at", "yesterday"), "Invalid date or time"),
     ):
         assert message in check(*words, status=2).errors
 
@@ -165,4 +165,4 @@ def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
 def test_a_damaged_endorsement_is_named(saved):
     made = made_evidence.snp(NONCE, T)
     report, cut = saved(made.quoted.report, made.quoted.certificates[0][:-9])
-    assert f"{cut} is damaged" in " ".join(check(report, cut, status=2).errors.split())
+    assert f"{cut} is corrupted" in " ".join(check(report, cut, status=2).errors.split())

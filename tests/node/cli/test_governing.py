@@ -113,12 +113,12 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     until(lambda: waits in {row["intent"] for row in south.comity("waiting")})
     board.kill()
     drafted = north.comity("coalition", "dismiss", BOARD, "--out", tmp_path / "next.toml")
-    assert "a coalition of 4 decides with 3 votes" in drafted["consequences"][0]
+    assert "a coalition of 4 members needs 3 votes" in drafted["consequences"][0]
     proposed = north.comity("coalition", "propose", tmp_path / "next.toml", "--reason", "partner_silent")
     assert (proposed["state"], proposed["signed"], proposed["needed"]) == ("signing", [NORTH], 4)
     late = comity("node", "status", "--until", "all", "--within", "1", "--home", north.home, status=1).output
-    assert "Not reached in time: 4 members reachable, 5 are needed." in late
-    assert f"Ask {BOARD} whether their nodes run" in late
+    assert "Timed out: 4 members reachable, 5 required." in late
+    assert f"Ask {BOARD} to check that their nodes are running" in late
     for member in (south, institute, hospital):
         assert proposal(member)["yours"]
         sign(member)
@@ -154,7 +154,7 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     north.comity("coalition", "leave", "--out", file)
     north.comity("coalition", "withdraw", north.comity("coalition", "propose", file)["draft"])
     said = comity("coalition", "sign", file, "--yes", "--home", north.home, status=2).errors
-    assert "there is nothing to sign: the proposal was withdrawn" in said
+    assert "nothing to sign, because the proposal was withdrawn" in said
 
 
 def readmit(members: dict[str, Organization], hospital: Organization, tmp_path: Path) -> None:

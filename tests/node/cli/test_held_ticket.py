@@ -37,8 +37,8 @@ async def test_a_held_run_goes_on_with_a_ticket_that_is_signed_in_a_terminal(pla
             words += ("--home", house.home.path)
             for missing in ((), ("--run", "r8")):
                 failed = comity(*words, *missing, status=2)
-                assert "no held run has this id" in failed.errors
-            assert "for run r7, which goes on with it" in comity(*words, "--run", "r7").output
+                assert "No matching paused run" in failed.errors
+            assert "for run r7, which will now resume" in comity(*words, "--run", "r7").output
 
         await trio.to_thread.run_sync(signed)
         (said,) = await house.ask(lambda client: client.standings(StandingsForm(["r7"])))

@@ -38,12 +38,12 @@ def test_every_command_is_in_one_group() -> None:
 def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
     front, whole = comity("--help").output, comity("--help-all").output
-    listed = whole[whole.index("╭─ Daily work") :]
+    listed = whole[whole.index("╭─ Common commands") :]
     assert re.findall(r"^╭─ (.*?) ─", whole, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
         each for group in GROUPS.values() for each in group.items()
     ]
-    assert len(GROUPS["Daily work"]) < len(re.findall(r"^│ \S", front, re.MULTILINE)) <= 16
+    assert len(GROUPS["Common commands"]) < len(re.findall(r"^│ \S", front, re.MULTILINE)) <= 16
     assert "docs/quickstart.md" in listed.rpartition("╯")[2]
 
 

@@ -96,22 +96,22 @@ def test_rules_that_exist_are_used(project: Path, tmp_path: Path, monkeypatch: p
     written(project / "shop/src/shop/definitions.py", EXPORTS)
     monkeypatch.chdir(project / "shop")
     said = init(tmp_path / "node", "clinic.example").output
-    assert "../comity/policy.toml are now in force, as they were." in said
+    assert "../comity/policy.toml is now active. The existing file was not modified." in said
     assert "comity audit-mode start '*/**'" in said
     assert "comity adopt '*' --module shop.definitions" in said
     assert 'pattern = "*/exports/patients"' in said
     assert {path: path.read_bytes() for path in (project / "comity").iterdir()} == before
     assert read_config(tmp_path / "node/node.toml").purpose == "survival_study"
     said = init(tmp_path / "node", "clinic.example", status=2).errors
-    assert "has a node already, and nothing was changed" in said
+    assert "already contains a node, so nothing was changed" in said
 
 
 def test_mistakes_are_told_before_anything_is_made(project: Path, tmp_path: Path) -> None:
     home = tmp_path / "node"
     assert "comity init clinic-north.example" in init(home, status=2).errors
-    assert "clinic has no dot" in init(home, "clinic", status=2).errors
-    assert "in lower case" in init(home, "Clinic.example", status=2).errors
-    assert "there is no such folder" in init(home, "a.example", "--dagster", "nowhere", status=2).errors
+    assert "clinic does not look like a domain" in init(home, "clinic", status=2).errors
+    assert "in lowercase" in init(home, "Clinic.example", status=2).errors
+    assert "No such file or directory" in init(home, "a.example", "--dagster", "nowhere", status=2).errors
     written(project / "comity/policy.toml", 'rules = "policy.cedar"\n')
     written(project / "comity/policy.cedar", "permit(;")
     assert "comity/policy.cedar:1:" in init(home, "clinic.example", status=2).errors

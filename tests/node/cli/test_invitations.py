@@ -187,16 +187,16 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     inviter = town.run(clinic, "coalition", *STUDY, terminal=True)
     code = inviter.code()
     newcomer = town.run(institute, "coalition", "join", code[:70], f"\n> {code[70:]}", terminal=True)
-    inviter.answer("do you admit institute.example?", "y")
-    newcomer.answer("do you sign", "y")
+    inviter.answer("do you want to admit institute.example?", "y")
+    newcomer.answer("do you want to", "y")
     for side in (inviter, newcomer):
         side.answer("Issue one", "y")
         said = side.end()
-        assert "Issued the credential" in said
+        assert "Issued credential" in said
         assert all(key_of(home) in said.replace(" ", "") for home in (clinic, institute))
     assert "*/partner_export" in newcomer.output
     assert "Exports are closed" in inviter.output
-    assert "only listed columns leave" in newcomer.output
+    assert "only allowlisted columns are exported" in newcomer.output
     held = study_of(institute).file
     assert [each.pattern for each in policies_of(held, held.epochs[0])["main"].assets] == ["*/partner_export"]
     assert town.script(registry, clinic, "join", code).last(1)["error"]["code"] == "invitation_used"
@@ -212,7 +212,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
         town.script(registry, clinic, "join", inviter.code()).last(1)["error"]["code"]
         == "invitation_declined"
     )
-    assert "has declined" in inviter.end(1)
+    assert "declined the invitation" in inviter.end(1)
     assert not institute.signed_successors.exists()
     inviter = town.script(institute, registry, "invite")
     code = inviter.code()
@@ -220,7 +220,7 @@ def test_two_found_a_study_and_a_third_enters_through_a_relay(town: Town) -> Non
     newcomer = town.script(registry, institute, "join", code)
     proposed = inviter.last()
     assert proposed["missing"] == ["clinic.example"]
-    assert "has proposed" in town.script(institute, registry, "invite").end(2)
+    assert "has already proposed" in town.script(institute, registry, "invite").end(2)
     for program in (newcomer, node):
         program.process.send_signal(signal.SIGKILL)
         program.process.wait()
@@ -255,12 +255,12 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
         town.member("thief"),
     )
     town.start(clinic)
-    assert "coalition of one" in town.script(clinic, institute, "invite").end(2)
+    assert "single-member coalition" in town.script(clinic, institute, "invite").end(2)
     inviter = town.script(clinic, institute, *STUDY)
     text = inviter.code()
     code = parse_code(text)
     assert (
-        "nothing was signed" in comity("coalition", "join", text, "--home", institute.path, status=2).errors
+        "Nothing was signed" in comity("coalition", "join", text, "--home", institute.path, status=2).errors
     )
     # Cards are public, so the thief can send the institute's.
     for request in (b"\xc1", bytes(40_000), introduced(code, institute, signer=thief)):
@@ -275,7 +275,12 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
     forged = Introduction(offer.inviter.card, introduced(code, clinic).newcomer.proof)
     for problem, changed in {
         "fingerprint": (offer, msgspec.structs.replace(code, fingerprint=bytes(16)), context_of(code), own),
-        "as on its card": (offer, code, context_of(code), replace(own, namespaces=("other.example",))),
+        "details from your card": (
+            offer,
+            code,
+            context_of(code),
+            replace(own, namespaces=("other.example",)),
+        ),
         "not signed with": (msgspec.structs.replace(offer, inviter=forged), code, context_of(code), own),
     }.items():
         with pytest.raises(ConfigError, match=problem):
@@ -286,7 +291,7 @@ def test_a_copied_code_gets_nothing_and_a_changed_offer_is_not_signed(town: Town
 
     inviter = town.script(clinic, institute, *STUDY)
     stolen = town.script(thief, clinic, "join", inviter.code())
-    assert "not the expected one" in inviter.end(1)
+    assert "does not match --expect-key" in inviter.end(1)
     assert stolen.last(1)["error"]["code"] == "invitation_withdrawn"
     assert not any(study_of(home) for home in (clinic, institute, thief))
     assert len(list(clinic.invitations.glob("*/offer"))) == 1
@@ -317,7 +322,7 @@ def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_i
         file = parse_coalition(offer.file)
         assert file.draft is not None
         assert epoch_of(file.draft).engines == (engine_id(Edition(min(edition, NEWEST))),)
-        told = re.findall(r"Exports are (\w+)", inviter.until("now gets"))
+        told = re.findall(r"Exports are (\w+)", inviter.until("Sending the member list"))
         inviter.process.kill()
         return *policies_of(file, file.draft)["main"].closed, *told
 
@@ -327,7 +332,7 @@ def test_an_invitation_is_closed_only_on_request_and_if_the_newcomer_can_judge_i
     inviter = town.run(clinic, "coalition", *STUDY, *expecting, "--closed")
     code = parse_code(inviter.code())
     ask(code, introduced(code, institute))
-    assert "institute.example cannot judge closed exports" in inviter.end(2)
+    assert "institute.example does not support closed exports" in inviter.end(2)
     assert "--asset" in town.run(clinic, "coalition", "invite", "--closed").end(2)
 
 
@@ -367,12 +372,12 @@ class Project:
             block.write(asset, PATIENTS)
 
     def review_as_told(self, asset: str) -> str:
-        with pytest.raises(WriteRefused, match="nobody has listed") as refusal:
+        with pytest.raises(WriteRefused, match="has no allowlist") as refusal:
             self.export(asset)
         return self.types(re.findall("`(comity policy review.*?)`", str(refusal.value))[0] + " --yes")
 
     def sign_as_told(self, review: str, proposer: Project) -> None:
-        (find,) = re.findall("They find it with: (.*)", review)
+        (find,) = re.findall("They can see the proposal by running:\n +(.*)", review)
         epochs = len(study_of(self.home).file.epochs)
         wait_for(lambda: "To sign it" in self.types(find))
         (sign,) = re.findall("To sign it: +(.*)", self.types(find))
@@ -413,12 +418,10 @@ def test_both_founders_list_their_exports_as_the_messages_say(
     institute.sign_as_told(clinic.review_as_told("partner_export"), clinic)
     # The inviter's file lacks the clinic's list.
     review = institute.review_as_told("exports/visits")
-    assert ("institute.example have not decided on all columns of exports/visits" in review) == (
-        own == "--closed"
-    )
+    assert ("institute.example has undecided columns in exports/visits" in review) == (own == "--closed")
     clinic.sign_as_told(review, institute)
-    assert "in force already" in clinic.types("comity policy review --coalition study --yes")
-    assert "in force already" in clinic.types("comity policy publish --coalition study")
+    assert "already active" in clinic.types("comity policy review --coalition study --yes")
+    assert "already active" in clinic.types("comity policy publish --coalition study")
     clinic.export("partner_export")
     institute.types("comity policy review --yes")
     with institute.step("exports/visits", "clinic.example/partner_export") as block:
@@ -428,7 +431,7 @@ def test_both_founders_list_their_exports_as_the_messages_say(
 
 
 def codes_of(inviter: Running) -> list[str]:
-    return re.findall(r"comity1\w+", inviter.until("until"))
+    return re.findall(r"comity1\w+", inviter.until('"until"' if inviter.keyboard is None else "expires at"))
 
 
 @pytest.mark.slow
@@ -452,18 +455,21 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     person.until(fingerprint)
     person.process.kill()
     assert not list(homes[0].invitations.glob("*/offer"))
-    inviter.answer(f"Does every founder see {fingerprint}", "y")
+    inviter.answer(f"Does every founding member see {fingerprint}", "y")
     inviter.until("m5.example has signed")
     scripts.pop().process.kill()
     person = town.run(homes[1], "coalition", "join", codes[0], automation, terminal=True)
-    person.answer(f"Does every founder see {fingerprint}", "y")
+    person.answer(f"Does every founding member see {fingerprint}", "y")
     inviter.end()
     for newcomer in (person, *scripts, town.run(homes[5], "coalition", "join", codes[4], automation)):
-        assert "The running node has opened it" in newcomer.end()
+        assert "The running node has loaded the coalition" in newcomer.end()
     assert len({study_of(home).file.coalition for home in homes}) == 1
     assert len(study_of(homes[5]).file.in_force) == 6
     wait_for(lambda: all(sees(homes[0], home) for home in homes[1:]))
-    assert "is used" in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
+    assert (
+        "has already been used"
+        in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
+    )
 
 
 @pytest.mark.slow
@@ -475,37 +481,40 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
     right, wrong = f"--fingerprint={fingerprint}", f"--fingerprint={fingerprint_of(clinic, north)}"
     invite = ("coalition", *STUDY, *named(north, south), "--json")
     for problem, options in {
-        "nobody can be asked": [],
+        "cannot be confirmed interactively": [],
         "all 32": [right[:-5]],
-        "checks one key": [right, "--expect-key", key_of(north)],
+        "verifies only one key": [right, "--expect-key", key_of(north)],
         "your own": [right, *named(clinic)],
-        "repeated": [right, *named(north)],
-        "lower case": [right, "--member=a.example,b.example"],
+        "more than once": [right, *named(north)],
+        "lowercase": [right, "--member=a.example,b.example"],
         "at most 12": [right, *(f"--member=m{number}.example" for number in range(11))],
     }.items():
         assert problem in comity(*invite, *options, "--home", clinic.path, status=2).errors
 
     inviter = town.run(clinic, *invite, right)
     for_north, for_south = codes_of(inviter)
-    assert "is for south" in comity("coalition", "join", for_south, "--home", north.path, status=1).errors
+    assert (
+        "was issued for south"
+        in comity("coalition", "join", for_south, "--home", north.path, status=1).errors
+    )
     willing = town.run(north, "coalition", "join", for_north, right)
     code, own = parse_code(for_south), card_of(south)
     offer = ask(code, introduced(code, south), "offered").offer
     for compared in (None, bytes(16)):
-        with pytest.raises(ConfigError, match="other founders"):
+        with pytest.raises(ConfigError, match="founding members differ"):
             _checked(offer, code, context_of(code), own, compared)
     impostor = replace(own, organization_key=card_of(north).organization_key)
     with pytest.raises(ConfigError, match="with your key"):
         _shown_fingerprint(SigningOptions(), Founders((impostor.entry().member(),)), own)
     assert len({founders_fingerprint([card.entry().member()]) for card in (own, impostor)}) == 2
     inviter.until("signed")
-    assert "not the expected" in town.run(south, "coalition", "join", for_south, wrong).end(1)
-    assert "south.example has declined" in inviter.end(1)
+    assert "does not match --fingerprint" in town.run(south, "coalition", "join", for_south, wrong).end(1)
+    assert "south.example declined the invitation" in inviter.end(1)
     assert "You have not joined" in willing.end(1)
 
     for problem, users in {
-        "not the expected": (north, south),
-        "has used the code of north": (south,),
+        "does not match --fingerprint": (north, south),
+        "used the code that was issued for north": (south,),
     }.items():
         inviter = town.run(clinic, *invite, wrong)
         for code, home in zip(map(parse_code, codes_of(inviter)), users, strict=False):
@@ -513,7 +522,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
         assert problem in inviter.end(1)
     monkeypatch.setattr(inviting, "now", count(int(time.time()), 40).__next__)
     expired = comity(*invite, right, "--minutes=1", "--home", clinic.path, status=1)
-    assert "waited for north.example, south.example" in expired.errors
+    assert "waiting for north.example, south.example" in expired.errors
     assert not any(study_of(home) for home in (clinic, north, south))
 
 
@@ -546,14 +555,17 @@ def test_a_quorum_admits_a_newcomer_in_a_coalition_with_ballots(town: Town) -> N
 @pytest.mark.parametrize(
     ("typed", "said"),
     [
-        (format_code(CODE), "has expired at 1970"),
-        (format_code(CODE).upper(), "has expired at 1970"),
-        (format_code(CODE)[:-1], "is cut: it has"),
+        (format_code(CODE), "expired at 1970"),
+        (format_code(CODE).upper(), "expired at 1970"),
+        (format_code(CODE)[:-1], "is truncated. It has"),
         (format_code(CODE) + ".", "is mistyped"),
-        (format_code(CODE)[9:], "has to begin with comity1"),
+        (format_code(CODE)[9:], "must start with comity1"),
         (format_code(CODE).replace("a", "b", 1), "is mistyped"),
         (format_code(CODE).replace("a", "-", 1), "is mistyped"),
-        (format_code(msgspec.structs.replace(CODE, addresses=("\x1b[2J",))), "cannot read the code"),
+        (
+            format_code(msgspec.structs.replace(CODE, addresses=("\x1b[2J",))),
+            "can't read the invitation code",
+        ),
     ],
     ids=["expired", "capitals", "end", "period", "beginning", "letter", "sign", "address"],
 )

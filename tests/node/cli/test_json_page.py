@@ -17,7 +17,7 @@ from surface import fields_said
 
 
 def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
-    standings = page().partition("## States of an intent")[2].partition("\n## ")[0]
+    standings = page().partition("## Intent statuses")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
         "standing",
         *get_args(IntentStanding),

@@ -18,7 +18,7 @@ from waiting import Wait
 
 PAGE = Path(__file__).with_name("newcomer.md")
 STATUS = re.compile(r"\[status (\d)\]")
-FINGERPRINT = re.compile(r"to compare through another channel: ([0-9a-f]{64})")
+FINGERPRINT = re.compile(r"\(compare it over a separate channel\): ([0-9a-f]{64})")
 CHOSEN = frozenset(
     {"north", "south", "clinic-south.example", "127.0.0.1:4101", "127.0.0.1:4102", "site", "study", "op.pem"}
 )

@@ -146,9 +146,13 @@ def test_patterns_for_dbt_that_match_no_model_are_named(place: Path) -> None:
         ("dbt_pattern_unmatched", line, "", "") for line in (3, 6, 9)
     ]
     said = comity(*write(place, ORDERS, STAGED, policy=policy), "--home", place / "clinic-north").output
-    for hint in ("did you mean */orders?", "remove it if the model is gone", "did you mean */staging/**?"):
+    for hint in (
+        "did you mean */orders?",
+        "remove the entry if the model no longer exists",
+        "did you mean */staging/**?",
+    ):
         assert f"[dbt_pattern_unmatched] ({hint})" in said
-    assert "These patterns match nothing in it: */report." in said
+    assert "These patterns match nothing in the dbt project: */report." in said
 
 
 def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
@@ -157,30 +161,34 @@ def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
     card = make_member(place, NORTH).card
     said = comity(*words, "--card", card).output
     assert (
-        f"{place}/policy.toml:7:1: warning: assets[1].data_class: model.shop.orders is health in dbt, and "
-        "personal/web here [dbt_class_differs] (write health in this entry, or correct dbt)\n"
+        f"{place}/policy.toml:7:1: warning: assets[1].data_class: model.shop.orders is "
+        "classified as health in dbt, but as "
+        "personal/web in this policy [dbt_class_differs] (use health in this entry, or correct the dbt project)\n"
     ) in said
-    assert f"2 tables of the dbt project were compared, as assets of {NORTH}." in said
-    assert "model.shop.orders is health in dbt, and other here" in comity(*words).output
+    assert f"Compared 2 tables from the dbt project, treated as assets of {NORTH}." in said
+    assert (
+        "model.shop.orders is classified as health in dbt, but as other in this policy"
+        in comity(*words).output
+    )
     comity(*words, "--strict", status=1)
 
 
 def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
     words = write(place, model("orders", meta={"comity": {"dataclass": "health"}}))
     said = comity(*words, status=2).errors
-    assert "meta.comity of model.shop.orders" in said
+    assert "meta.comity for model.shop.orders" in said
     manifest = place / "shop/target/manifest.json"
     for text, problem in (
-        ("{", "it is not JSON"),
-        ('{"nodes": {}}', "not a manifest of dbt"),
-        ("[]", "not a manifest"),
+        ("{", "it is not valid JSON"),
+        ('{"nodes": {}}', "Invalid dbt manifest"),
+        ("[]", "Invalid dbt manifest"),
     ):
         manifest.write_text(text)
         said = comity(*words, status=2).errors
         assert f"{manifest}: " in said
         assert problem in said
     manifest.unlink()
-    assert f"run `dbt parse` in {place}/shop" in comity(*words, status=2).errors
+    assert f"Run `dbt parse` in {place}/shop" in comity(*words, status=2).errors
     assert "only rules" in comity("policy", "lint", place / "policy.cedar", "--dbt", place, status=2).errors
 
 
@@ -208,7 +216,7 @@ def test_lint_names_what_is_left_open(place: Path) -> None:
         ("/staging/other", "Email"),
         ("/staging/renamed", "phone"),
     ]
-    assert f"no class reaches Email (contact in {NORTH}/orders)" in comity(*words).output
+    assert f"these columns are unclassified: Email (contact in {NORTH}/orders)" in comity(*words).output
 
 
 def test_a_plain_column_passes_no_class_on(place: Path) -> None:

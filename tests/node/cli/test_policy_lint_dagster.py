@@ -128,6 +128,6 @@ def test_lint_loads_every_code_location(tmp_path):
     command = ("policy", "lint", tmp_path / "comity/policy.toml", "--dagster", tmp_path, "--strict")
     stale, unclassified = comity(*command, "--json", status=1).json["names"]
     assert "renamed to partner_people" in stale["hint"]
-    assert unclassified["message"].startswith("partner_people has no entry")
+    assert unclassified["message"].startswith("partner_people has no policy entry")
     (tmp_path / "b.py").write_text("import missing_package")
     assert "b.py did not load" in comity(*command, status=2).errors

@@ -57,10 +57,10 @@ def test_accepted_proposals_close_a_policy_and_list_the_columns(project):
     assert "# Our own names\n[column_classes]\n" in file.read_text()
     assert file.read_text().startswith("\ufeff")
     assert run(north, "out/wards") == ["ward", "days"]
-    assert "shownAs of north.example/out/wards is withheld" in north.says("why", "out/wards.shownAs")
-    assert "the export's list does not have it" in north.says("why", "out/wards.other")
+    assert "shownAs of north.example/out/wards was withheld" in north.says("why", "out/wards.shownAs")
+    assert "it is not in the export's allowlist" in north.says("why", "out/wards.other")
     assert north.comity(*review, "--check")["undecided"] == []
-    with pytest.raises(comity.WriteRefused, match="no entry of the policy says whether it does"):
+    with pytest.raises(comity.WriteRefused, match="no policy entry says whether it is one"):
         run(north, "to_partner")
     north.says(*review, "--yes")
     assert run(north, "to_partner") == ["ward", "days"]
@@ -76,8 +76,8 @@ def test_a_person_changes_single_columns(project, monkeypatch):
     monkeypatch.setattr(typer, "prompt", lambda *_, **__: next(answers))
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: True)
     printed = north.says(*review)
-    assert "Choose mask, keep_personal or plain" in printed
-    assert "No undecided column is called nothing" in printed
+    assert "Choose mask, keep_personal, or plain" in printed
+    assert "no undecided column named nothing" in printed
     assert run(north, "out/wards") == ["email", "ward"]
     assert pd.read_parquet(north.home / "data/out/wards.parquet").email.isna().all()
 
@@ -94,9 +94,9 @@ def test_the_review_says_what_stopped_a_run_and_which_lines_are_not_in_force(pro
         block.write("out/wards", PEOPLE.assign(ward="zorb@mail.example"))
     assert "which stopped the last run" in north.says(*review, "--check", status=1)
     file.write_text(file.read_text().replace("\nkeep = [", '\nmask = ["ward"]\nkeep = ['))
-    assert "out/wards, but these lines are not in force yet" in north.says(*review, "--check")
+    assert "out/wards, but they are not active yet" in north.says(*review, "--check")
     north.says(*review, "--yes")
-    assert "not in force" not in north.says(*review, "--check")
+    assert "not active" not in north.says(*review, "--check")
 
 
 def test_a_new_entry_copies_the_wider_one_and_all_comments_stay():

@@ -58,28 +58,29 @@ async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path
         restricted = explained.output
         assert "assuming that these inputs are written first: clinic-north.example/patients" in restricted
         assert (
-            "leave out groups of fewer than 10 rows by month; it counts the rows of the table" in restricted
+            "filter out groups with fewer than 10 rows, grouped by month; the threshold counts rows"
+            in restricted
         )
         assert "the column stays looks like a count" in explained.errors
         misspelled = await run(house, "intent", "explain", "--asset", "relesed", "--policy", policy)
-        assert "No policy covers it" in misspelled.output
-        assert "no asset relesed is in the draft: did you mean released?" in misspelled.errors
+        assert "No policy covers this step" in misspelled.output
+        assert "asset relesed was not found in the draft; did you mean released?" in misspelled.errors
         # The input alone governs the step, so rules on the asset would not be asked.
         slips = await run(house, *explain[:3], "relesed", *explain[4:], "--policy", policy)
-        assert "no asset relesed is in the draft: did you mean released?" in slips.errors
+        assert "asset relesed was not found in the draft; did you mean released?" in slips.errors
         unread = await run(house, *explain[:5], "pateints", "--purpose", "care", "--policy", policy)
-        assert "no asset pateints is in the draft: did you mean patients?" in unread.errors
+        assert "asset pateints was not found in the draft; did you mean patients?" in unread.errors
         # The policy in force stays as it was.
         assert (await submit(house, step("plain/a"))).outcome == "execute"
         wrong = await run(house, *explain, "--taxonomy", policy, status=2)
-        assert "--taxonomy needs --policy" in wrong.errors
+        assert "--taxonomy requires --policy" in wrong.errors
 
 
 async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> None:
     policy = draft(place)
     async with solo(place) as house:
         nothing = await run(house, "policy", "test", policy)
-        assert "0 past decisions judged again: 0 would have been different." in nothing.output
+        assert "Re-evaluated 0 past decisions: 0 would have been different." in nothing.output
         await released(house)
         for name in ("run-2", "run-3"):
             await make(house, await submit(house, step("plain/a", run=name)), name.encode())
@@ -94,7 +95,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
         assert "no-health" in [cause["rule"] for cause in difference["causes"]]
         assert "quasi-identifiers" in [cause["rule"] for cause in difference["causes_gone"]]
         shown = (await run(house, "policy", "test", policy, status=1)).output
-        assert "4 past decisions judged again: 1 would have been different." in shown
+        assert "Re-evaluated 4 past decisions: 1 would have been different." in shown
         assert "health_data" in shown
         # The draft has other columns.
         assert "without time, status, sex" in shown
@@ -102,12 +103,12 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
 
 async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
     async with solo(place) as house:
-        nothing = f"No obligation has left out any rows of the tables of {NORTH}.\n"
+        nothing = f"No row filter has removed any rows from the tables of {NORTH}.\n"
         assert (await run(house, "withheld")).output.startswith(nothing)
         partners = (await run(house, "withheld", f"{SOUTH}/released")).output
         assert (
             partners
-            == f"Only the organization that writes {SOUTH}/released knows which rows were left out of it.\n"
+            == f"Only the organization that writes {SOUTH}/released can see which rows were removed from it.\n"
         )
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
         answer = await submit(house, step("released", "patients", purpose="survival_study"))
@@ -130,8 +131,8 @@ async def test_withheld_rows_are_listed_by_their_own_node(place: Path) -> None:
         assert [(row["rows"], row["values"]) for row in listed["withheld"]] == [(20, values)]
         shown = (await run(house, "withheld")).output
         assert "0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 2 more" in shown
-        assert "Values are kept for 30 days" in shown
+        assert "Values are retained for 30 days" in shown
         assert (await run(house, "withheld", "patients", "--json")).json["withheld"] == []
         assert (await run(house, "withheld", "released@2026", "--json")).json["withheld"] == []
         others = (await run(house, "withheld", "patients")).output
-        assert others.startswith("No obligation has left out any rows of patients.\n")
+        assert others.startswith("No row filter has removed any rows from patients.\n")

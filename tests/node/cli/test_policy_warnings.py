@@ -24,7 +24,7 @@ from world import NORTH, SOUTH
 
 ROOT = Path(__file__).resolve().parents[3]
 UNI = "uni.example"
-MISSPELT = "clinic-nord.example/** matches no member's asset"
+MISSPELT = "clinic-nord.example/** does not match the assets of any member"
 MEANT = "did you mean clinic-north.example/**?"
 
 
@@ -94,7 +94,10 @@ def test_without_members_the_lint_says_how_to_name_them(place: Path, homes: dict
     assert [each["code"] for each in bare["names"]] == ["pattern_behind", "pattern_unmatched"]
     assert bare["members"] is None
     assert "--card FILE" in comity("policy", "lint", policy).output
-    assert "there is no" not in comity("policy", "lint", policy, "--home", place / "none", status=2).output
+    assert (
+        "there is no"
+        not in comity("policy", "lint", policy, "--home", place / "none", status=2).output.lower()
+    )
 
 
 def test_a_path_that_is_nearly_that_of_a_known_asset_is_named(place: Path, homes: dict[str, Home]) -> None:
@@ -129,10 +132,10 @@ async def test_policies_are_compared_with_the_assets_of_the_node(
 
         drafted = (await run(house, "policy", "publish", policy, "--out", place / "next.toml")).output
         for text in ((await run(house, "policy", "lint", policy)).output, drafted):
-            assert "*/plain/vists matches no asset that the node knows" in text
+            assert "*/plain/vists doesn't match any asset known to the node" in text
             assert "did you mean */plain/visits?" in text
-        assert f"{NORTH}/plain/a holds columns that this draft withholds: name" in drafted
-        assert f"{NORTH}/plain/a was copied for {SOUTH}, and this draft does not allow that" in drafted
+        assert f"{NORTH}/plain/a contains columns that this draft withholds: name" in drafted
+        assert f"{NORTH}/plain/a was copied to {SOUTH}, which this draft does not allow" in drafted
 
 
 @pytest.mark.slow
@@ -147,7 +150,7 @@ def test_members_that_come_and_assets_that_will_be_are_no_mistake(
     write(place, f"{UNI}/**", "*/**")
     words = ("policy", "publish", policy, "--home", homes[NORTH].path, "--json", "--force", "--out")
     (told,) = comity(*words, place / "next.toml").json["warnings"]
-    assert f"{UNI}/** matches no member's asset" in told["message"]
+    assert f"{UNI}/** does not match the assets of any member" in told["message"]
     again = comity(*words, place / "next.toml", "--card", homes[UNI].card).json["warnings"]
     assert [each["code"] for each in again] == ["draft_replaced"]
     comity("coalition", "sign", place / "next.toml", "--home", homes[SOUTH].path)
@@ -167,8 +170,11 @@ def test_members_that_sign_are_warned_of_a_policy_that_refuses_everything(
     found(place, homes)
     for words in (("show", place / "co.toml"), ("sign", place / "co.toml", "--home", homes[SOUTH].path)):
         said = comity("coalition", *words).output
-        assert "warning: no rule permits materialize, so everything is refused" in said
-        assert "2 more warnings: comity coalition show FILE --json" in said
+        assert "warning: no rule permits `materialize`, so every step is refused" in said
+        assert (
+            "2 more warnings not shown. To see all warnings, run:\n  comity coalition show FILE --json"
+            in said
+        )
 
 
 @pytest.mark.slow
@@ -183,7 +189,7 @@ def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one
     before = (place / "co.toml").read_bytes()
     for word in ("sign", "join"):
         said = comity("coalition", word, place / "co.toml", *north, status=2).errors
-        assert "this node belongs to another coalition already" in said
+        assert "This node already belongs to a different coalition" in said
     assert (place / "co.toml").read_bytes() == before
 
 
@@ -202,9 +208,9 @@ def test_an_owners_rules_are_held_against_what_is_in_force(place: Path, homes: d
     words = ("owner-policy", "publish", "--consent", "class0=live", *options)
     rules.write_text(forbid % "clas0")
     said = comity(*words, status=2).errors
-    assert "nothing has the name `clas0` (class0?)" in said
+    assert "unknown name `clas0` (class0?)" in said
     # Rules that only forbid permit nothing.
-    assert "no rule permits materialize, so everything is refused" in said
+    assert "no rule permits `materialize`, so every step is refused" in said
     assert not out.exists()
     rules.write_text(permits + forbid % "class0")
     assert comity(*words).errors == ""
@@ -218,8 +224,8 @@ async def test_what_was_taken_back_before_or_is_nobodys_is_said(place: Path) -> 
 
         await errors("transition", "publish", "--asset", f"{NORTH}/released")
         (row,) = await house.ask(NodeClient.transitions, "reader")
-        assert "withdrawn before" not in await errors("transition", "withdraw", row["transition"])
-        assert "was withdrawn before" in await errors("transition", "withdraw", row["transition"])
+        assert "already been withdrawn" not in await errors("transition", "withdraw", row["transition"])
+        assert "has already been withdrawn" in await errors("transition", "withdraw", row["transition"])
         assert f"did you mean {NORTH}?" in await errors(
             "credential", "list", "--member", "clinic-nord.example"
         )
@@ -236,17 +242,14 @@ async def test_an_empty_list_says_which_option_names_nothing(place: Path) -> Non
                 "waiting",
                 "--person",
                 "nobody/here",
-            ): "no person or agent nobody/here is in any credential here",
+            ): "person or agent nobody/here was not found in any credential",
             ("withheld", "relesed"): "did you mean released?",
             ("decision", "list", "--class", "health", "--asset", "released", "--outcome", "refuse"): "",
         }.items():
             errors = (await run(house, *words)).errors
             assert message in errors if message else errors == "", words
         output = (await run(house, "intent", "list", "--outcome", "refuse", "--since", "2026-01-31")).output
-        assert (
-            output
-            == "No intents.\nThe list has only entries that match --since 2026-01-31 --outcome refuse.\n"
-        )
+        assert output == "No intents.\nThe list is filtered by --since 2026-01-31 --outcome refuse.\n"
 
 
 def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
@@ -256,8 +259,8 @@ def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
         'forbid (principal, action == Action::"materialize", resource);'
     )
     said = comity("policy", "lint", rules).output
-    assert "small, for its assets: leave out groups of fewer than 3 rows by `rows_by`;" in said
-    with pytest.raises(ConfigError, match="has only rules: name the policy file"):
+    assert "small, for its assets: filter out groups with fewer than 3 rows, grouped by `rows_by`;" in said
+    with pytest.raises(ConfigError, match="contains only Cedar rules"):
         read_policy(rules)
 
 
@@ -280,4 +283,7 @@ def test_a_signer_sees_the_changed_ways_of_a_purpose(capsys) -> None:
     before, after = ({"columns": [], "ways": [way]} for way in ("dry_run", "staged"))
     change = {"what": "purpose", "name": "study", "change": "changed", "before": before, "after": after}
     say_changes(Console(), [change], 0)
-    assert "- columns -; ways dry_run\n      + columns -; ways staged" in capsys.readouterr().out
+    assert (
+        "- columns -; execution modes dry_run\n      + columns -; execution modes staged"
+        in capsys.readouterr().out
+    )

@@ -30,8 +30,8 @@ def test_the_review_exempts_only_boolean_flags_and_they_are_still_searched():
         output = north.says(
             "policy", "review", "--yes", "--policy", here.site("home", text, PERSONAL_RULE) / "policy.toml"
         )
-        assert "values are searched either way" in output
+        assert "values are scanned either way" in output
         assert export(table) == ["days", "has_email", "isValidEmail"]
-        with pytest.raises(comity.StepError, match=r"1 e-mail address.*`keep_personal`") as caught:
+        with pytest.raises(comity.StepError, match=r"1 email address.*`keep_personal`") as caught:
             export(table.assign(has_email="ada@mail.example"))
         assert "`plain = " not in str(caught.value)

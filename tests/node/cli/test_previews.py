@@ -22,7 +22,7 @@ async def typed(house: RunningHouse, *words: object, status: int = 0) -> Said:
 
 async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Path) -> None:
     async with solo(place) as house:
-        assert "nothing was asked for" in (await typed(house, "accept", "pr-1", status=2)).errors
+        assert "no steps have been submitted" in (await typed(house, "accept", "pr-1", status=2)).errors
         begin = ("start", "pr-1", "--class", "data-steward", "--asset", "**", "--json")
         started = (await typed(house, *begin)).json
         assert started["not_after"] <= time.time() + 72 * 3_600
@@ -34,8 +34,11 @@ async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Pat
         assert "plain/a was not materialized" in (await typed(house, "accept", "pr-1", status=2)).errors
         await make(house, answer, b"a")
         # This step has not measured its code.
-        assert "have not measured their code" in (await typed(house, "accept", "pr-1", status=2)).errors
-        assert "no data are deleted: name the folder" in (await typed(house, "end", "pr-1")).output
+        assert (
+            "did not record measurements of their code"
+            in (await typed(house, "accept", "pr-1", status=2)).errors
+        )
+        assert "No data will be deleted" in (await typed(house, "end", "pr-1")).output
         assert "preview/pr-1 has ended" in (await typed(house, "accept", "pr-1", status=2)).errors
         said = await typed(house, "start", "pr-2", "--class", "data-stewart")
         assert "did you mean data-steward?" in said.errors
@@ -69,15 +72,15 @@ async def test_the_end_of_a_preview_touches_nothing_else(place: Path) -> None:
             "preview/pr-2": "in force",
         }
         said = (await typed(house, "end", "pr-1", "--folder", own)).output
-        assert ("nothing is left" in said, "no data are deleted" in said) == (True, False)
+        assert ("already been cleaned up" in said, "No data will be deleted" in said) == (True, False)
 
         # A link may lead to production.
         (own / ".apart/preview/pr-3").symlink_to(own)
-        assert "is a link" in (await typed(house, "end", "pr-3", "--folder", own, status=2)).errors
+        assert "is a symlink" in (await typed(house, "end", "pr-3", "--folder", own, status=2)).errors
         for name in ("..", "isolated", "a/b", "PR"):
             await typed(house, "end", name, "--folder", own, status=2)
         assert (own / "a").exists()
-        assert "no such folder" in (await typed(house, "end", "pr-2", "--folder", own / "x", status=2)).errors
+        assert "does not exist" in (await typed(house, "end", "pr-2", "--folder", own / "x", status=2)).errors
 
 
 async def test_a_preview_in_which_a_check_failed_has_not_passed(place: Path) -> None:

@@ -41,25 +41,27 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
         file = place / "leave.toml"
         await run(north, "leave", "--out", file)
         wordy = await run(north, "propose", file, "--reason", "Mr. X has left", status=2)
-        assert "'Mr. X has left' is not a code: write small letters" in wordy.errors
+        assert "'Mr. X has left' is not a valid code. Use up to 64 lowercase letters" in wordy.errors
         first = (await run(north, "propose", file, "--days", 7, "--reason", "study_ended", "--json")).json
         wordy = await run(north, "withdraw", first["draft"], "--reason", "No!", status=2)
-        assert "is not a code" in wordy.errors
+        assert "is not a valid code" in wordy.errors
         assert first["until"] >= first["drafted"] + 7 * DAY_S
         again = (await run(north, "propose", file)).output
         assert "(study_ended)" in again
         assert f"Open until {when(first['until'])}" in again
-        assert "stays open as long as it was" in again
+        assert "Its deadline is unchanged" in again
         shorter = (await run(north, "propose", file, "--days", 3)).output
-        assert f"To end it earlier: comity coalition withdraw {first['draft'][:16]}" in shorter
+        assert (
+            f"To close the proposal early, run:\n  comity coalition withdraw {first['draft'][:16]}" in shorter
+        )
         longer = (await run(north, "propose", file, "--days", 20)).output
-        assert f"was open until {when(first['until'])}" in longer
+        assert f"previous deadline was {when(first['until'])}" in longer
         assert "(study_ended)" in longer
         foreign = await run(south, "propose", file, "--days", 3)
-        assert f"{NORTH} wrote this draft, so --days and --reason have no effect here" in foreign.errors
+        assert f"Ignoring --days and --reason, because this draft was created by {NORTH}" in foreign.errors
         assert "unless a member that declined" not in foreign.output
         declined = (await run(south, "withdraw", first["draft"])).output
-        assert "It cannot get them, unless a member that declined signs after all." in declined
+        assert "cannot collect enough signatures unless a member that declined signs it." in declined
 
 
 @pytest.mark.slow
@@ -74,9 +76,9 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
             await wait.let_run()
         file = place / "leave.toml"
         left = (await run(north, "leave", "--out", file)).output
-        assert f"You have a consent right over 1 asset of other members: {SOUTH}/plain/b." in left
+        assert f"Your consent is required to use 1 asset written by other members: {SOUTH}/plain/b." in left
         signed = (await run(south, "sign", file, "--yes")).output
-        assert f"It has a consent right over 1 asset of yours: {SOUTH}/plain/b." in signed
+        assert f"Its consent is required to use 1 of your assets: {SOUTH}/plain/b." in signed
 
 
 async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning(place: Path) -> None:
@@ -91,9 +93,12 @@ async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning
             await wait.let_run()
         for house in (north, south):
             said = await run(house, "propose", file, status=2)
-            assert "there is nothing to propose: the proposal was withdrawn" in said.errors
+            assert "nothing to propose, because the proposal was withdrawn" in said.errors
         signed = await run(south, "sign", file, "--yes")
-        assert f"{NORTH} has withdrawn this draft. It still counts if all sign it" in signed.errors
+        assert (
+            f"{NORTH} has withdrawn this draft, but it will still take effect if all members sign it"
+            in signed.errors
+        )
 
 
 @pytest.mark.slow
@@ -109,12 +114,12 @@ async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member
         await run(north, "leave", "--out", first)
         await run(south, "leave", "--out", second)
         clash = (await run(south, "sign", first, "--yes", status=2)).errors
-        assert f"Agree with {NORTH} which draft stands" in clash
+        assert f"Agree with {NORTH} on which draft to use" in clash
         south.home.signed_successors.unlink()
         south.home.proposals.mkdir(exist_ok=True)
         shutil.copy(first, south.home.proposals)
         refused = (await run(south, "leave", "--out", second, "--force", status=2)).errors
-        assert f"Ask {NORTH} to draft your change" in refused
+        assert f"Ask {NORTH} to replace its draft with one that includes your change" in refused
         await run(south, "sign", first, "--yes")
         await run(north, "leave", "--out", first, "--force")
 
@@ -138,7 +143,7 @@ class Departing:
 
 def test_open_intents_are_named_with_the_member_whose_consent_they_lose() -> None:
     said = _of_departure(cast(Any, Departing()), SOUTH)
-    assert said[-1].startswith(f"{SOUTH} has a consent right over inputs of 1 open intent of yours.")
+    assert said[-1].startswith(f"Consent from {SOUTH} is required for the inputs of 1 of your open intents.")
 
 
 def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
@@ -157,11 +162,14 @@ def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:
     out = Console(width=200)
     with out.capture() as captured:
         say_proposals(out, cast(Any, None), [said])
-    assert "3 members.\nSignatures of newcomers do not count towards these: new.example." in captured.get()
+    assert (
+        "3 members.\nSignatures from new members do not count toward that number: new.example."
+        in captured.get()
+    )
     said |= {"signed": [BOARD, NORTH], "missing": ["new.example", SOUTH]}
     with out.capture() as captured:
         say_proposals(out, cast(Any, None), [said])
-    assert "Newcomers have to sign it, too. Not yet: new.example." in captured.get()
+    assert "New members must also sign. Waiting for: new.example." in captured.get()
 
 
 def test_the_file_of_a_proposal_that_is_over_is_missed_with_the_reason(place: Path) -> None:
@@ -169,7 +177,7 @@ def test_the_file_of_a_proposal_that_is_over_is_missed_with_the_reason(place: Pa
     over = home.proposals / "0f2eff000b991ce5.toml"
     for words in (("show", over), ("sign", over, "--yes")):
         said = comity("coalition", *words, "--home", home.path, status=2).errors
-        assert "this proposal is not open any more" in said
+        assert "This proposal is no longer open" in said
 
 
 def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(place: Path) -> None:
@@ -182,7 +190,7 @@ def test_a_file_in_which_nothing_is_left_to_sign_is_joined_and_not_proposed(plac
     assert wanted in said
     comity(*wanted.split()[1:])
     said = comity("coalition", "propose", following, "--home", home.path, status=2).errors
-    assert "the file has no draft. Make one" in said
+    assert "does not contain a draft. Create one" in said
 
 
 def test_a_proposal_names_the_rules_and_assets_that_change() -> None:

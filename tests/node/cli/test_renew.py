@@ -108,7 +108,7 @@ def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(nort
     clock.day = 390
     assert "expires on" in north.step("table").warnings[0]
     clock.day = 450
-    with pytest.raises(NodeError, match="credential for automation expired on"):
+    with pytest.raises(NodeError, match="automation credential expired on"):
         north.step("table")
     (problem,) = problems(north).values()
     assert (problem["verdict"], problem["command"]) == ("wrong", f"comity renew --home {north.home}")
@@ -158,11 +158,11 @@ def test_nothing_revoked_is_renewed_also_not_through_its_predecessor_or_another_
     north.comity("waive", "--asset", "result", "--days", "10", *home)
     clock.day = 87
     (waiver,) = renewed(north, "result").values()
-    assert "is still in force" in north.says("transition", "withdraw", waiver["successor"])
+    assert "is still active" in north.says("transition", "withdraw", waiver["successor"])
     assert renewed(north, "all", status=1) == {}
     clock.day = 100
     for name in ("officer/1", "officer/2", "officer/3"):
-        assert "nothing that can be renewed" in north.says("renew", name, "--yes", status=2)
+        assert "No renewable item matches" in north.says("renew", name, "--yes", status=2)
     assert problems(north) == {}
 
 
@@ -206,7 +206,7 @@ def test_a_delegation_needs_the_delegators_key(north, clock):
     _, other = person(north, "agent/1", "--under", above, "--key", key, kind="agent")
     clock.day = 95
     assert problems(north)["agent/1"]["command"].endswith("--key FILE")
-    assert "Renew that one first" in north.says("renew", "agent/1", "--key", key, "--yes", status=1)
+    assert "Renew that credential first" in north.says("renew", "agent/1", "--key", key, "--yes", status=1)
     assert list(renewed(north, "all", "--key", other, status=1)) == ["analyst/1"]
     assert list(renewed(north, "agent/1", "--key", key)) == ["agent/1"]
     assert problems(north) == {}

@@ -47,7 +47,7 @@ def test_data_made_since_a_slow_draft_is_named(
         comity("coalition", "sign", file, "--home", lab.path).output,
         comity("coalition", "join", file, "--home", homes[SOUTH].path).output,
     ]
-    named = f"Outputs made under epoch 0 between {date_of(now - age + SIGNING_S_MAX)} and now"
+    named = f"outputs created under epoch 0 between {date_of(now - age + SIGNING_S_MAX)} and now"
     assert [named in text for text in said] == [age > SIGNING_S_MAX] * 4
     # The epoch is in force here, and nothing is left to do.
     assert named not in comity("coalition", "show", "--home", homes[SOUTH].path).output

@@ -40,10 +40,10 @@ def printed(member: str) -> str:
 
 def test_a_held_intent_names_who_gave_no_vote_and_why() -> None:
     text = printed(NORTH)
-    assert f"silent: {SOUTH}\n" in text
-    assert f"gave no vote: {INSTITUTE} (starting)\n" in text
+    assert f"no response from: {SOUTH}\n" in text
+    assert f"did not vote: {INSTITUTE} (starting)\n" in text
     assert BOARD not in text
-    assert "continues by itself" in text
+    assert "resumes automatically" in text
 
 
 def test_an_entry_says_whose_it_is_and_what_it_would_make() -> None:
@@ -59,8 +59,8 @@ def test_an_entry_says_whose_it_is_and_what_it_would_make() -> None:
 
 def test_a_partners_intent_says_nothing_of_its_voters() -> None:
     text = printed(SOUTH)
-    assert "silent" not in text
-    assert "gave no vote" not in text
+    assert "no response from" not in text
+    assert "did not vote" not in text
 
 
 def test_assets_are_told_apart_although_their_names_have_spaces() -> None:

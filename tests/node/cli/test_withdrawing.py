@@ -41,13 +41,13 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         key, credential = await approver(south, place, "one")
         words = ("approve", asked.intent[:12], "--key", key, "--credential", credential)
         early = await run(south, *words, "--withdraw", status=2)
-        assert "there is nothing to withdraw" in early.errors
+        assert "Nothing to withdraw" in early.errors
         approved = (await run(south, *words, "--yes", "--json")).json
         answer = await north.ask(lambda client: client.step(asked.intent, 10.0))
         assert answer.outcome == "execute"
         other, theirs = await approver(south, place, "two")
         stranger = ("approve", asked.intent, "--key", other, "--credential", theirs, "--withdraw")
-        assert "there is nothing to withdraw" in (await run(south, *stranger, status=2)).errors
+        assert "Nothing to withdraw" in (await run(south, *stranger, status=2)).errors
         written = place / "withdrawal"
         await run(south, *words, "--withdraw", "--out", written)
         assert decode_record(written.read_bytes()).header.kind == "revocation"
@@ -58,9 +58,9 @@ async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> No
         assert [row["state"] for row in shown["approvals"]] == ["withdrawn"]
         # What was permitted with it, and has not begun, does not begin where that is known.
         await north.ask(lambda client: client.record(said["withdrawn"][0]["record"]), "reader")
-        with pytest.raises(NotPermittedError, match="speaks against it"):
+        with pytest.raises(NotPermittedError, match="invalidates the permit"):
             await north.ask(lambda client: client.start(StartForm(answer.intent, answer.outputs[0].asset)))
-        assert "there is nothing to withdraw" in (await run(south, *words, "--withdraw", status=2)).errors
+        assert "Nothing to withdraw" in (await run(south, *words, "--withdraw", status=2)).errors
 
 
 async def test_why_names_who_approved_until_when_and_what_does_not_count(place: Path) -> None:
@@ -76,13 +76,19 @@ async def test_why_names_who_approved_until_when_and_what_does_not_count(place: 
             shown = await house.ask(lambda client: client.intent(asked.intent), "reader")
             ends = {row["by"][-3:]: row["not_after"] for row in shown["approvals"]}
             text = (await run(house, "why", asked.intent)).output
-            by = [line.strip() for line in text.splitlines() if "approved by" in line or "not count" in line]
+            by = [
+                line.strip()
+                for line in text.splitlines()
+                if "approved by" in line or "not currently valid" in line
+            ]
             for name in ("one", "two"):
-                who = f"approved by spiffe://{SOUTH}/operator/{name}, {OFFICER} of {SOUTH}, "
+                who = f"approved by spiffe://{SOUTH}/operator/{name}, {OFFICER} from {SOUTH}, "
                 (line,) = [number for number, each in enumerate(by) if each.startswith(who)]
-                assert by[line].endswith(f", until {when(ends[name])}")
+                assert by[line].endswith(f", valid until {when(ends[name])}")
                 because = [
-                    each for each in by[line + 1 : line + 2] if each.startswith("which does not count")
+                    each
+                    for each in by[line + 1 : line + 2]
+                    if each.startswith("this approval is not currently valid")
                 ]
                 assert len(because) == (name == "one")
-                assert all("is only for care" in each or "[credential_bound]" in each for each in because)
+                assert all("is limited to care" in each or "[credential_bound]" in each for each in because)

@@ -173,43 +173,53 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
 @pytest.mark.parametrize(
     ("old", "new", "key", "problem"),
     [
-        ('name = "lung"', "name = 3", "name", "not text"),
-        ('name = "lung"', f'name = "{"x" * 256}"', "name", "not allowed"),
+        ('name = "lung"', "name = 3", "name", "expected text"),
+        ('name = "lung"', f'name = "{"x" * 256}"', "name", "invalid value"),
         ('name = "lung"', 'nam = "lung"', "nam", "unknown key; did you mean name?"),
-        ("made = 2026-01-01T00:00:00Z", "made = 2026", "made", "not a date and time"),
-        (GENESIS.id.hex(), "00" * 32, "coalition", "not what the epoch records of this file say"),
-        (GENESIS.id.hex(), "00" * 31, "coalition", "not 64 hex digits"),
-        ("epoch_number = 0", "epoch_number = 1", "epoch_number", "not what the epoch records"),
-        (f'epoch = "{GENESIS.id.hex()}"', f'epoch = "{"11" * 32}"', "epoch", "not what the epoch records"),
-        (f'id = "{NORTH}"', 'id = "North"', "members[0].id", "not a domain in lower case"),
-        (f'id = "{NORTH}"', 'id = "zzz.org"', "members", f"{NORTH} is a member by the epoch record"),
+        ("made = 2026-01-01T00:00:00Z", "made = 2026", "made", "expected a UTC timestamp"),
+        (GENESIS.id.hex(), "00" * 32, "coalition", "doesn't match the epoch records in this file"),
+        (GENESIS.id.hex(), "00" * 31, "coalition", "expected 64 lowercase hex digits"),
+        ("epoch_number = 0", "epoch_number = 1", "epoch_number", "doesn't match the epoch records"),
+        (
+            f'epoch = "{GENESIS.id.hex()}"',
+            f'epoch = "{"11" * 32}"',
+            "epoch",
+            "doesn't match the epoch records",
+        ),
+        (f'id = "{NORTH}"', 'id = "North"', "members[0].id", "expected a lowercase domain name"),
+        (
+            f'id = "{NORTH}"',
+            'id = "zzz.org"',
+            "members",
+            f"{NORTH} is a member according to the epoch record",
+        ),
         (f'id = "{NORTH}"', 'id = "clinic-nort.example"', "members[0]", f"did you mean {NORTH}?"),
         (
             f'namespaces = ["{NORTH}"]',
             'namespaces = ["other.example"]',
             "members[0]",
-            f"the epoch record gives {NORTH} other keys or namespaces",
+            f"the keys or namespaces of {NORTH} don't match the epoch record",
         ),
         (
             KEYS[NORTH].public.value.hex(),
             KEY.public.value.hex(),
             "members[0]",
-            f"the epoch record gives {NORTH} other keys",
+            f"the keys or namespaces of {NORTH} don't match",
         ),
-        (KEYS[NORTH].public.value.hex(), "zz", "members[0].keys", "not a list of keys"),
-        (f'node = "spiffe://{NORTH}', f'node = "spiffe://{BOARD}', "members[0]", "not the name of a node"),
+        (KEYS[NORTH].public.value.hex(), "zz", "members[0].keys", "expected a list of keys"),
+        (f'node = "spiffe://{NORTH}', f'node = "spiffe://{BOARD}', "members[0]", "not a valid node ID"),
         (
             f'node = "spiffe://{NORTH}',
             'nodes = "spiffe://',
             "members[0].nodes[0].nodes",
             "did you mean node?",
         ),
-        (TRANSPORT.hex(), "00" * 32, "members[0]", "its certificate is for other keys"),
-        (TRANSPORT.hex(), "00", "members[0].nodes[0].transport_key", "not 64 hex digits"),
+        (TRANSPORT.hex(), "00" * 32, "members[0]", "certificate was issued for different keys"),
+        (TRANSPORT.hex(), "00", "members[0].nodes[0].transport_key", "expected 64 lowercase hex digits"),
         (f"/dns/{NORTH}/tcp/4001", "north", "members[0].nodes[0].addresses", "host:port"),
         ("[records]", "[recorded]", "recorded", "unknown key; did you mean records?"),
         ("policy = [", "policies = [", "records.policies", "unknown key; did you mean policy?"),
-        ("policy = [", "taxonomy = [", "records.taxonomy", "a record of kind policy"),
+        ("policy = [", "taxonomy = [", "records.taxonomy", "a record of a different kind (policy)"),
         ("policy = [", "vote = [", "records.vote", "unknown key"),
     ],
 )
@@ -232,7 +242,7 @@ def test_the_place_of_a_mistake_does_not_depend_on_the_order_of_members() -> Non
     assert parse_coalition(turned) == FOUNDED
     broken = turned.replace(f'namespaces = ["{NORTH}"]', f'namespaces = ["{BOARD}"]')
     with pytest.raises(
-        ConfigError, match=rf"c.toml:{line_of(broken, '[[members]]', 1)}: members\[1\]: the epoch"
+        ConfigError, match=rf"c.toml:{line_of(broken, '[[members]]', 1)}: members\[1\]: the keys"
     ):
         parse_coalition(broken, "c.toml")
 
@@ -241,7 +251,9 @@ def test_a_record_that_was_changed_is_no_record() -> None:
     text = format_coalition(FOUNDED)
     start = text.index("policy = [") + 40
     for end in ((text[start] == "A" and "B") or "A", "!"):
-        with pytest.raises(ConfigError, match=r"records.policy: not a list, each a signed record in base64"):
+        with pytest.raises(
+            ConfigError, match=r"records.policy: expected a list .* base64-encoded signed record"
+        ):
             parse_coalition(text[:start] + end + text[start + 1 :])
 
 
@@ -280,7 +292,7 @@ def test_a_node_entry_is_checked() -> None:
     good = node_of(NORTH)
     wrongs: list[tuple[dict[str, Any], str]] = [
         ({"transport_key": b"short"}, "32 bytes"),
-        ({"addresses": ("192.0.2.7:1",)}, "is not written as /ip4/192.0.2.7/tcp/1"),
+        ({"addresses": ("192.0.2.7:1",)}, "must be written as '?/ip4/192.0.2.7/tcp/1"),
         ({"addresses": ("/ip4/192.0.2.7/tcp/0",)}, "port 0"),
         ({"addresses": ("/ip4/192.0.2.7/tcp/1",) * 9}, "9 addresses"),
     ]
@@ -293,10 +305,10 @@ def test_a_node_entry_is_checked() -> None:
 def test_reading_and_writing_are_bounded(tmp_path: Path) -> None:
     path = tmp_path / "coalition.toml"
     path.write_bytes(b"#" * (COALITION_BYTES_MAX + 1))
-    with pytest.raises(ConfigError, match="longer than 8388608 bytes"):
+    with pytest.raises(ConfigError, match="size limit of 8388608 bytes"):
         read_coalition(path)
     big = tuple(say("policy", chr(65 + i) * 600_000, coalition=GENESIS.id) for i in range(11))
-    with pytest.raises(ConfigError, match="at most 8388608"):
+    with pytest.raises(ConfigError, match="maximum is 8388608"):
         write_coalition(path, dataclasses.replace(FOUNDED, records=(GENESIS, *big)))
 
 

@@ -94,7 +94,9 @@ def test_a_member_that_signs_two_copies_has_one_certificate(homes: dict[str, Hom
 def test_different_drafts_are_not_merged(homes: dict[str, Home]) -> None:
     one = draft(list(homes.values()))
     other = draft(list(homes.values()), quorum=4)
-    with pytest.raises(ConfigError, match=r"copy-1.toml has another draft than copy-0.toml, .* Agree on one"):
+    with pytest.raises(
+        ConfigError, match=r"copy-1.toml and copy-0.toml contain different drafts, .* Agree on one"
+    ):
         merge_copies(copies(sign(one, homes[SOUTH]), sign(other, homes[BOARD])))
 
 
@@ -108,7 +110,9 @@ def test_two_drafts_of_the_next_epoch_are_not_merged(homes: dict[str, Home], pla
         )
 
     one, other = grown(NORTH, "uni.example"), grown(SOUTH, "lab.example")
-    with pytest.raises(ConfigError, match=r"copy-1.toml has another epoch 1 than copy-0.toml"):
+    with pytest.raises(
+        ConfigError, match=r"copy-1.toml and copy-0.toml contain different versions of epoch 1"
+    ):
         merge_copies(copies(one, other))
     # Beside the founded file either is what comes next.
     assert merge_copies(copies(founded, one)) == merge_copies(copies(one, founded))
@@ -139,14 +143,14 @@ def test_a_newcomers_forged_certificate_is_found(homes: dict[str, Home], place: 
     drafted = draft_successor(founded, author, NOW, cards=[card_of(newcomer)])
     stranger = hand_of(forger).organization(None, founded.coalition)
     forged = certify(stranger, card_of(newcomer), NOW, days=30, number=1)
-    with pytest.raises(ConfigError, match="does not verify"):
+    with pytest.raises(ConfigError, match="failed verification"):
         verified(replace(drafted, records=(*drafted.records, forged)))
 
 
 @pytest.mark.slow
 def test_a_foreign_coalition_is_not_merged(homes: dict[str, Home], place: Path) -> None:
     foreign = read_coalition(found(place / "foreign", (NORTH,))[NORTH].coalition)
-    with pytest.raises(ConfigError, match=r"copy-1.toml belongs to another coalition than copy-0.toml"):
+    with pytest.raises(ConfigError, match=r"copy-1.toml and copy-0.toml belong to different coalitions"):
         merge_copies(copies(signed_apart(homes)[0], foreign))
 
 
@@ -155,15 +159,15 @@ def test_a_copy_that_does_not_verify_is_named(homes: dict[str, Home]) -> None:
     good, bad, *_ = signed_apart(homes)
     assert bad.draft is not None
     forged = replace(bad, draft=add_signature(bad.draft, SigningKey.from_seed(bytes(32))))
-    with pytest.raises(ConfigError, match=r"^copy-1.toml: the coalition file does not verify"):
+    with pytest.raises(ConfigError, match=r"^copy-1.toml: The coalition file failed verification"):
         merge_copies(copies(good, forged))
 
 
 def test_a_file_without_an_epoch_is_named(homes: dict[str, Home]) -> None:
     empty = CoalitionFile(name="study", made=NOW)
-    with pytest.raises(ConfigError, match=r"copy-1.toml: there is no configuration version in this file"):
+    with pytest.raises(ConfigError, match=r"copy-1.toml contains no epoch or draft"):
         merge_copies(copies(signed_apart(homes)[0], empty))
-    with pytest.raises(ConfigError, match="no coalition file"):
+    with pytest.raises(ConfigError, match="No coalition files"):
         merge_copies([])
 
 
@@ -206,7 +210,7 @@ def test_members_sign_copies_and_one_merges_them(homes: dict[str, Home], place: 
     said = comity("coalition", "merge", *paths[:3], "--out", out, "--json").json
     assert (said["complete"], said["unsigned"], said["file"]) == (False, [FOUR[3]], str(out))
     text = comity("coalition", "merge", out, paths[3]).output
-    assert "It is complete" in text
+    assert "The file is complete" in text
     for home in homes.values():
         comity("coalition", "join", out, "--home", home.path)
 
@@ -218,10 +222,10 @@ def test_what_cannot_be_merged_is_status_2(homes: dict[str, Home], place: Path) 
     write_coalition(other, draft(list(homes.values()), quorum=4))
     before = one.read_bytes()
     for words, part in (
-        ((one,), "name the copies that the others signed"),
-        ((one, one), "name the copies that the others signed"),
+        ((one,), "specify the copies that the other members signed"),
+        ((one, one), "specify the copies that the other members signed"),
         ((one, place / "absent.toml"), "absent.toml"),
-        ((one, other), "other.toml has another draft"),
+        ((one, other), f"other.toml and {one} contain different drafts"),
     ):
         said = comity("coalition", "merge", *words, "--json", status=2)
         assert part in said.json["error"]["message"]

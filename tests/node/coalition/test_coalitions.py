@@ -89,10 +89,22 @@ def test_a_card_reads_back_as_it_was_written(place: Path) -> None:
     [
         ("member = ", "membre = ", "membre: unknown key; did you mean member?"),
         ('suite = "ed25519"', 'suite = "rsa"', "organization_key"),
-        ("/node/n1", "/Node/n1", f"node: 'spiffe://{NORTH}/Node/n1' is not a SPIFFE id"),
-        (f'node = "spiffe://{NORTH}', f'node = "spiffe://{SOUTH}', f"node: not under {NORTH}"),
-        ("transport_key = ", "# transport_key = ", "transport_key: missing"),
-        ("addresses = []", 'addresses = ["nowhere"]', "addresses: 'nowhere' is not an address: host:port"),
+        (
+            "/node/n1",
+            "/Node/n1",
+            f"node: expected a SPIFFE ID in the member's domain, got 'spiffe://{NORTH}/Node/n1'",
+        ),
+        (
+            f'node = "spiffe://{NORTH}',
+            f'node = "spiffe://{SOUTH}',
+            f"node: the node ID must be in the domain {NORTH}",
+        ),
+        ("transport_key = ", "# transport_key = ", "transport_key: required key is missing"),
+        (
+            "addresses = []",
+            'addresses = ["nowhere"]',
+            "addresses: 'nowhere' is not a valid address; expected HOST:PORT",
+        ),
     ],
 )
 def test_a_wrong_card_names_file_and_key(place: Path, old: str, new: str, named: str) -> None:
@@ -138,7 +150,7 @@ def test_an_encrypted_organization_key_needs_its_passphrase(place: Path) -> None
     path = home.key(ORGANIZATION_KEY)
     assert b"ENCRYPTED" in path.read_bytes()
     assert author_from_key(path, NORTH, passphrase=lambda _: b"secret").member == NORTH
-    with pytest.raises(ConfigError, match="passphrase is wrong"):
+    with pytest.raises(ConfigError, match="passphrase is incorrect"):
         author_from_key(path, NORTH, passphrase=lambda _: b"guess")
 
 
@@ -162,7 +174,7 @@ def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
     with pytest.raises(ConfigError, match="chmod 600"):
         read_tokens(home)
     home.token("bridge").write_bytes(b"short\n")
-    with pytest.raises(ConfigError, match="not a token"):
+    with pytest.raises(ConfigError, match="contain a valid token"):
         read_token(home.token("bridge"))
 
 
@@ -172,13 +184,13 @@ def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
 @pytest.mark.parametrize(
     ("members", "said"),
     [
-        (1, "found a second coalition"),
-        (2, "tolerates no fault"),
-        (3, "tolerates no fault"),
-        (4, "3 votes and tolerates 1 member that lies or is down"),
-        (6, "5 votes and tolerates 1 member"),
-        (7, "5 votes and tolerates 2 members"),
-        (13, "9 votes and tolerates 4 members"),
+        (1, "create a second coalition"),
+        (2, "has no fault tolerance"),
+        (3, "has no fault tolerance"),
+        (4, "3 votes for a decision and tolerates 1 member that is dishonest or offline"),
+        (6, "5 votes for a decision and tolerates 1 member"),
+        (7, "5 votes for a decision and tolerates 2 members"),
+        (13, "9 votes for a decision and tolerates 4 members"),
     ],
 )
 def test_faults_are_said_in_words(members: int, said: str) -> None:
@@ -187,8 +199,10 @@ def test_faults_are_said_in_words(members: int, said: str) -> None:
 
 def test_a_raised_quorum_is_said_too() -> None:
     said = tolerance(7, 6)
-    assert "asks for 6 votes, more than the 5" in said
-    assert "tolerates 2 members that lie, and decides with at most 1 member down" in said
+    assert "requires 6 votes instead of the default 5" in said
+    assert (
+        "tolerates 2 members that are dishonest and can make decisions with at most 1 member offline" in said
+    )
     assert tolerance(7, 5) == tolerance(7)
 
 
@@ -201,7 +215,7 @@ def test_a_coalition_is_founded_when_all_have_signed(homes: dict[str, Home]) -> 
         assert standing.epoch is None
         assert len(standing.unsigned) == len(standing.uncertified) == len(others) - index
         assert not standing.complete
-        with pytest.raises(ConfigError, match="has to sign"):
+        with pytest.raises(ConfigError, match="still missing signatures"):
             require_joinable(file, card_of(home), NOW)
         file = sign(parse_coalition(format_coalition(file)), home)
     holdings, standing = verified(file)
@@ -234,11 +248,11 @@ def test_signatures_come_in_any_order(homes: dict[str, Home]) -> None:
 def test_a_stranger_signs_nothing(homes: dict[str, Home], place: Path) -> None:
     file = draft(list(homes.values()))
     stranger = make_member(place, "stranger.example")
-    with pytest.raises(ConfigError, match="is not a member in this draft; the members are"):
+    with pytest.raises(ConfigError, match=r"is not a member in this draft\. The members are"):
         sign(file, stranger)
     # One who claims to be a member, under another key.
     impostor = make_member(place / "impostor", NORTH)
-    with pytest.raises(ConfigError, match=f"no key of {NORTH} in this draft.*--organization-key"):
+    with pytest.raises(ConfigError, match=f"doesn't list this signing key for {NORTH}.*--organization-key"):
         sign(file, impostor)
 
 
@@ -263,8 +277,8 @@ def test_a_drafter_is_a_member(homes: dict[str, Home], place: Path) -> None:
     ("options", "said"),
     [
         ({"publishers": ("nobody.example",)}, "publisher"),
-        ({"quorum": 2}, "quorum of 2 of 4"),
-        ({"quorum": 5}, "quorum of 5 of 4"),
+        ({"quorum": 2}, "quorum 2 for 4 members"),
+        ({"quorum": 5}, "quorum 5 for 4 members"),
     ],
 )
 def test_an_impossible_epoch_is_not_drafted(
@@ -276,14 +290,14 @@ def test_an_impossible_epoch_is_not_drafted(
 
 def test_two_cards_of_one_organization_are_one_too_many(homes: dict[str, Home]) -> None:
     card = card_of(homes[NORTH])
-    with pytest.raises(ConfigError, match="two cards"):
+    with pytest.raises(ConfigError, match="More than one card"):
         require_distinct([card, card])
 
 
 def test_a_namespace_has_one_writer(place: Path) -> None:
     north = make_member(place, NORTH)
     south = make_member(place, SOUTH, namespaces=(NORTH,))
-    with pytest.raises(ConfigError, match="two writers"):
+    with pytest.raises(ConfigError, match="assigned to two members"):
         draft([north, south])
 
 
@@ -293,7 +307,7 @@ def test_policies_have_names_of_their_own(homes: dict[str, Home]) -> None:
     twice = [NamedPolicy("main", policy_body()), NamedPolicy("main", policy_body("// other\n"))]
     with pytest.raises(ConfigError, match="the same name"):
         draft_genesis("x", cards, taxonomy_body(), twice, author, NOW)
-    with pytest.raises(ConfigError, match="0 policies"):
+    with pytest.raises(ConfigError, match="policies, but this one would have 0"):
         draft_genesis("x", cards, taxonomy_body(), [], author, NOW)
 
 
@@ -302,10 +316,10 @@ def test_policies_have_names_of_their_own(homes: dict[str, Home]) -> None:
 
 def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) -> None:
     outsider = make_member(place, "stranger.example")
-    with pytest.raises(ConfigError, match="not a member of epoch 0"):
+    with pytest.raises(ConfigError, match="not a member in epoch 0"):
         require_joinable(file, card_of(outsider), NOW)
     again = make_member(place / "again", NORTH)
-    with pytest.raises(ConfigError, match="another organization key"):
+    with pytest.raises(ConfigError, match="organization key doesn't match"):
         require_joinable(file, card_of(again), NOW)
     own = card_of(homes[NORTH])
     other_node = replace(own, node_key=card_of(again).node_key)
@@ -325,7 +339,7 @@ def test_joining_needs_a_right_clock(file, homes) -> None:
 def test_a_file_that_lost_its_policy_is_not_joined(file, homes) -> None:
     for kind in ("policy", "taxonomy"):
         less = replace(file, records=tuple(r for r in file.records if r.header.kind != kind))
-        with pytest.raises(ConfigError, match="lacks"):
+        with pytest.raises(ConfigError, match="file is missing"):
             require_joinable(less, card_of(homes[NORTH]), NOW)
 
 
@@ -344,7 +358,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
     file, homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("comity.node.coalition.verifying.ENGINES", {bytes(32): Edition.SECOND})
-    with pytest.raises(ConfigError, match="engine that the coalition does not accept"):
+    with pytest.raises(ConfigError, match="doesn't accept the evaluation engine"):
         require_joinable(file, card_of(homes[NORTH]), NOW)
 
 
@@ -368,7 +382,7 @@ def test_the_next_epoch_is_signed_by_old_and_new(file, homes, place: Path) -> No
     assert grown.coalition == file.coalition
     join(grown, newcomer)
     require_successor(file, grown)
-    with pytest.raises(ConfigError, match="this node knows epoch 1"):
+    with pytest.raises(ConfigError, match="this node already has epoch 1"):
         require_successor(grown, file)
 
 
@@ -382,7 +396,7 @@ def test_an_epoch_that_lacks_one_old_member_is_none(file, homes, place: Path) ->
     assert draft_unsigned(grown) == (BOARD,)
     assert grown.draft is not None
     forced = replace(grown, records=(*grown.records, grown.draft), draft=None)
-    with pytest.raises(ConfigError, match="not signed by ethics-board"):
+    with pytest.raises(ConfigError, match="missing signatures from ethics-board"):
         verified(forced)
 
 
@@ -408,7 +422,7 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))
     policies = [NamedPolicy("main", msgspec.structs.replace(policy_body(), assets=(rule,)))]
-    with pytest.raises(ConfigError, match=r"main is too large: the name of a column has 340 .* upgrade"):
+    with pytest.raises(ConfigError, match=r"main is too large: a column name has 340 .* upgrade"):
         draft_successor(file, author, NOW, policies=policies)
     assert draft_successor(file, author, NOW, policies=policies, upgrade=True).draft is not None
 
@@ -417,14 +431,14 @@ def test_one_draft_at_a_time(homes: dict[str, Home], place: Path) -> None:
     file = draft(list(homes.values()))
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     card = card_of(make_member(place, "uni.example"))
-    with pytest.raises(ConfigError, match="not founded"):
+    with pytest.raises(ConfigError, match="not been created yet"):
         draft_successor(file, author, NOW, cards=[card])
     founded = signed_by_all(homes)
     author = hand_of(homes[NORTH]).organization(None, founded.coalition)
-    with pytest.raises(ConfigError, match="member already"):
+    with pytest.raises(ConfigError, match="already a member"):
         draft_successor(founded, author, NOW, cards=[card_of(homes[SOUTH])])
     drafted = draft_successor(founded, author, NOW, cards=[card])
-    with pytest.raises(ConfigError, match="signed already"):
+    with pytest.raises(ConfigError, match="already awaiting signatures"):
         draft_successor(drafted, author, NOW, cards=[card])
 
 
@@ -455,7 +469,7 @@ def test_another_coalition_is_not_joined_over_this_one(place: Path) -> None:
     one = found(place / "one", (NORTH, SOUTH))
     two = found(place / "two", (NORTH, SOUTH))
     held, other = (hand_of(homes[NORTH]).coalition() for homes in (one, two))
-    with pytest.raises(ConfigError, match="another coalition already"):
+    with pytest.raises(ConfigError, match="already belongs to a different coalition"):
         require_successor(held, other)
 
 
@@ -480,7 +494,7 @@ def test_an_epoch_that_begins_later_is_not_signed(homes: dict[str, Home]) -> Non
         sign(file, second, now=started - ASK_AHEAD_S - 1)
     assert date_of(started) in str(caught.value)
     assert date_of(started - ASK_AHEAD_S - 1) in str(caught.value)
-    assert "epoch 0 begins at" in str(caught.value)
+    assert "Epoch 0 starts at" in str(caught.value)
     signed = sign(file, second, now=started - ASK_AHEAD_S)
     assert card_of(second).member not in draft_unsigned(signed)
     assert card_of(first).member not in draft_unsigned(signed)
@@ -491,8 +505,8 @@ def test_an_epoch_that_begins_later_is_neither_drafted_nor_joined(file, homes) -
     home = homes[NORTH]
     started = epoch_of(file.epochs[0]).started
     author = hand_of(home).organization(None, file.coalition)
-    with pytest.raises(ConfigError, match="epoch 1 begins at"):
+    with pytest.raises(ConfigError, match="Epoch 1 starts at"):
         draft_successor(file, author, started - ASK_AHEAD_S - 1, publishers=[NORTH])
-    with pytest.raises(ConfigError, match="epoch 0 begins at"):
+    with pytest.raises(ConfigError, match="Epoch 0 starts at"):
         require_joinable(file, card_of(home), started - ASK_AHEAD_S - 1)
     assert require_joinable(file, card_of(home), started - ASK_AHEAD_S).epoch.number == 0

@@ -63,7 +63,7 @@ def test_some_names_count_for_numbers_and_times():
 
 def test_a_class_withholds_any_column():
     assert proposal_for("a/b", [ColumnShape("Smoker", "boolean", 9, 2)], ["smoker"]) == {
-        "Smoker": ColumnProposal("withhold", "it is personal")
+        "Smoker": ColumnProposal("withhold", "it is classified as personal")
     }
 
 

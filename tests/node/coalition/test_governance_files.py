@@ -78,22 +78,33 @@ recipients = ["*"]
         ("releases[0].approvals", "name_unpublished"),
     ]
     path.write_text(POLICY_TEMPLATE + text.replace('"institute', '"The institute'))
-    with pytest.raises(ConfigError, match=r"releases\[0\].recipients\[0\]: not a list of members"):
+    with pytest.raises(
+        ConfigError, match=r"releases\[0\].recipients\[0\]: expected a list of member domains"
+    ):
         read_policy(path)
 
 
 TAXONOMY_ERRORS = [
-    ("", "classes: missing"),
-    ("classes = 1\n", "classes: not 1 to 256 tables"),
-    ('[[classes]]\nname = "a"\n', "classes[0].weight: missing"),
+    ("", "classes: required key is missing"),
+    ("classes = 1\n", "classes: expected an array of 1 to 256 [[classes]] tables"),
+    ('[[classes]]\nname = "a"\n', "classes[0].weight: required key is missing"),
     ('[[classes]]\nname = "a"\nweigth = 1\n', ":3: classes[0].weigth: unknown key; did you mean weight?"),
-    ('[[classes]]\nname = "a"\nweight = 1000001\n', ":3: classes[0].weight: not parts per million"),
-    ('[[classes]]\nname = "a"\nweight = 0.5\n', ":3: classes[0].weight: not parts per million"),
+    (
+        '[[classes]]\nname = "a"\nweight = 1000001\n',
+        ":3: classes[0].weight: expected an integer from 0 to 1000000",
+    ),
+    (
+        '[[classes]]\nname = "a"\nweight = 0.5\n',
+        ":3: classes[0].weight: expected an integer from 0 to 1000000",
+    ),
     ('[[classes]]\nname = "A"\nweight = 1\n', ":2: classes[0].name"),
-    ('[[classes]]\nname = "a"\nweight = 1\nwithin = "b"\n', ":4: classes[0].within: no class b; there are a"),
+    (
+        '[[classes]]\nname = "a"\nweight = 1\nwithin = "b"\n',
+        ":4: classes[0].within: unknown class b; valid choices: a",
+    ),
     (
         '[[classes]]\nname = "a"\nweight = 1\n[[classes]]\nname = "a"\nweight = 2\n',
-        ":5: classes[1].name: a stands twice",
+        ":5: classes[1].name: a is defined more than once",
     ),
     ('[[classes]]\nname = "a"\nweight = 1\nissuers = ["Nobody"]\n', ":4: classes[0].issuers"),
 ]
@@ -110,14 +121,14 @@ def test_a_wrong_taxonomy_names_line_and_key(site: Path, text: str, said: str) -
 
 
 POLICY_ERRORS = [
-    ("", "rules: missing"),
+    ("", "rules: required key is missing"),
     ('rule = "policy.cedar"\n', ":1: rule: unknown key; did you mean rules?"),
-    ('rules = "policy.cedar"\nweight_min = -1\n', ":2: weight_min: not parts per million"),
+    ('rules = "policy.cedar"\nweight_min = -1\n', ":2: weight_min: expected an integer from 0 to 1000000"),
     ('rules = "policy.cedar"\n[[assets]]\npatern = "*/x"\n', "did you mean pattern?"),
     ('rules = "policy.cedar"\n[[assets]]\npattern = "**"\ndata_class = "x"\n', ":3: assets[0].pattern"),
     (
         'rules = "policy.cedar"\n[[assets]]\npattern = "*/monthly*"\ndata_class = "x"\n',
-        "a star is a whole part",
+        "a * must be an entire path segment",
     ),
     ('rules = "policy.cedar"\n[[purposes]]\nname = "Study"\n', ":3: purposes[0].name"),
     (
@@ -147,10 +158,10 @@ def test_missing_and_endless_rules_name_their_file(site: Path) -> None:
     with pytest.raises(ConfigError, match=r"absent\.cedar"):
         read_rules(site / "absent.cedar")
     (site / "policy.cedar").write_bytes(b"/" * (STRING_BYTES_MAX + 1))
-    with pytest.raises(ConfigError, match="longer than"):
+    with pytest.raises(ConfigError, match="exceeds the size limit"):
         read_policy(site / "policy.toml")
     (site / "policy.cedar").write_bytes(b"// a rule\n\xff")
-    with pytest.raises(ConfigError, match=r"policy\.cedar:2: not UTF-8 text"):
+    with pytest.raises(ConfigError, match=r"policy\.cedar:2: the file is not valid UTF-8"):
         read_policy(site / "policy.toml")
 
 
@@ -181,7 +192,7 @@ def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> 
         '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\neach_version = true\n',
     )
     path.write_text(POLICY_TEMPLATE + release)
-    with pytest.raises(ConfigError, match="each_version needs approvals"):
+    with pytest.raises(ConfigError, match="`each_version` requires `approvals`"):
         read_policy(path)
     path.write_text(POLICY_TEMPLATE + release + 'approvals = ["officer"]\n')
     policy = read_policy(path).policy
@@ -189,10 +200,11 @@ def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> 
     class Older(Form, frozen=True):
         data_class: str
 
-    with pytest.raises(DecodeError, match="the critical field 'each_version'"):
+    with pytest.raises(DecodeError, match="unsupported critical field 'each_version'"):
         decode(encode(policy.releases[0]), Older, 1_024)
     third = [engine for engine, edition in ENGINES.items() if edition == Edition.THIRD]
     with pytest.raises(
-        ConfigError, match=r"needs an upgrade: a release has each_version.*comity coalition upgrade"
+        ConfigError,
+        match=r"requires a coalition upgrade: a release uses each_version.*comity coalition upgrade",
     ):
         require_readable([NamedPolicy("main", policy)], third)

@@ -61,7 +61,7 @@ def test_dismissing_the_last_member_with_an_address_warns() -> None:
             (("sign", out), homes[2]),
         ):
             said = comity("coalition", *words, "--home", home.path).output
-            assert said.count(f"warning: {B} and {C} cannot meet") == 1
+            assert said.count(f"warning: {B} and {C} can't reach each other") == 1
 
 
 def node(member: str) -> str:
@@ -103,7 +103,7 @@ def test_the_only_relay_is_named_at_each_end() -> None:
 def test_a_relay_that_is_down_parts_the_others() -> None:
     said = seen_by(B, {A}, {A: PeerConnection(False, 2), C: PeerConnection(False, 2, relay=node(A))})
     assert (said["cannot_meet"], said["undecidable"]) == ([[B, C], [B, D], [C, D]], "")
-    assert f"{B}, {C} and {D} cannot meet each other without {A}," in said["meeting"][0]
+    assert f"{B}, {C}, and {D} can't reach each other without {A}," in said["meeting"][0]
     assert seen_by(C, {A, B}, {A: DIALLED, B: PeerConnection(False, 2), D: RELAYED})["depends_on"] == A
 
 
@@ -112,7 +112,7 @@ def test_an_address_behind_a_firewall_does_not_count() -> None:
         said = seen_by(own, {A, B}, {A: DIALLED, other: RELAYED, D: RELAYED})
         assert said["depends_on"] == A
         assert said["meeting"][1].startswith(f"{B} has the address {ADDRESS}, but")
-    assert "no member has dialled this node" in seen_by(A, {A}, {})["meeting"][0]
+    assert "no member has connected to this node" in seen_by(A, {A}, {})["meeting"][0]
 
 
 def test_earlier_releases_use_no_relay() -> None:
@@ -120,9 +120,9 @@ def test_earlier_releases_use_no_relay() -> None:
     assert (one["cannot_meet"], one["quorum_reachable"]) == ([[B, C], [B, D]], True)
     two = seen_by(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")
     assert not two["quorum_reachable"]
-    assert f"the version of Comity at {B} and {C} knows no relay" in two["undecidable"]
+    assert f"the version of Comity at {B} and {C} does not support relays" in two["undecidable"]
     assert (
-        f"the version of Comity at {A} knows no relay"
+        f"the version of Comity at {A} does not support relays"
         in seen_by(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
     )
-    assert f"no relay connects this node with {D}." in seen_by(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]
+    assert f"no relay connects this node to {D}." in seen_by(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]

@@ -101,9 +101,9 @@ def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
     text = (tmp_path / "policy.toml").read_text()
     # A new column is written, although nobody has classed it yet.
     assert [each.pattern for each in names.assets or () if each.columns] == []
-    assert "# It has email, which looks like an e-mail address." in text
-    assert "# It probably leaves the organization: its IO manager copies it for partners." in text
-    assert "# All of its columns look personal, so nothing would be left of it." in text
+    assert "# Contains email, which looks like an email address." in text
+    assert "# Probably sent outside the organization (its IO manager copies it to partners)." in text
+    assert "# All of its columns look like personal data and would be dropped." in text
 
 
 def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
     assert [classed(names, each) for each in "ad"] == ["internal", "internal"]
     text = (tmp_path / "policy.toml").read_text()
     assert text.count("writes to another service") == 1
-    assert "# Perhaps it leaves the organization: its IO manager drop writes to another service." in text
+    assert "# May be sent outside the organization (its IO manager drop writes to another service)." in text
 
 
 def test_the_usual_names_look_personal() -> None:
@@ -146,7 +146,7 @@ def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
 def test_a_later_asset_names_what_the_list_of_personal_columns_needs(tmp_path: Path) -> None:
     proposed(tmp_path)
     entries, _ = additions(read_policy(tmp_path / "policy.toml").policy, [made("customers", "zip", "email")])
-    assert 'needs these names: "zip"\n' in entries
+    assert 'Add these names to `personal` under [column_classes.outgoing]: "zip"\n' in entries
 
 
 def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
@@ -163,9 +163,9 @@ def test_an_export_without_a_table_is_refused_only_for_a_column_in_sight() -> No
     exports = [made("a_export", tableless=True, parents=("people",)), made("b_export", tableless=True)]
     _, (_, refused, unseen) = proposed_files([made("people", "id", "email"), *exports], ())
     assert refused.is_outgoing
-    assert "a_export is refused" in refused.next_run()
+    assert "a_export will be refused" in refused.next_run()
     assert not unseen.is_outgoing
-    assert "Nothing is dropped from b_export" in unseen.next_run()
+    assert "No columns will be dropped from b_export" in unseen.next_run()
     assert refused.value()["withheld"] == unseen.value()["withheld"] == []
 
 
@@ -182,9 +182,9 @@ def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path)
     assert (export - others, others - export, internal) == ({"notes"}, {"*email"}, set())
     assert with_classes('plain = ["Email"]')[0] == {*others, "Email"}
     for table, message in (
-        ('personal = ["email*"]', "not a wildcard"),
-        ('personal = ["*"]', "not a wildcard"),
-        ('email = "personal"', "not lists such as"),
+        ('personal = ["email*"]', "not a valid wildcard"),
+        ('personal = ["*"]', "not a valid wildcard"),
+        ('email = "personal"', "expected a set of lists such as"),
     ):
         with pytest.raises(ConfigError, match=message):
             with_classes(table)
@@ -232,7 +232,7 @@ def test_a_project_of_many_assets_fits_into_a_policy(tmp_path: Path) -> None:
 def test_files_that_exist_stay_as_they_are(tmp_path: Path) -> None:
     files, _ = proposed_files((), ())
     (tmp_path / "policy.cedar").write_text("// mine")
-    with pytest.raises(ConfigError, match=r"no policy\.toml beside it"):
+    with pytest.raises(ConfigError, match=r"no policy\.toml next to it"):
         write_missing(tmp_path, files)
     (tmp_path / "policy.toml").write_text('rules = "policy.cedar"')
     assert [path.name for path in write_missing(tmp_path, files)] == ["taxonomy.toml"]

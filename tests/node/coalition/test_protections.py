@@ -34,7 +34,7 @@ def test_a_release_loses_a_protection_unless_it_needs_all_that_it_needed(before,
     assets = (AssetRule("*/export", "shared"),)
     policies = (policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
     lost = Comparison(*policies).lost(f"{SOUTH}/export")
-    assert lost == ["limit its copies for partners"] * is_lost
+    assert lost == ["restrict which partners can receive copies of it"] * is_lost
 
 
 def test_a_lost_withdrawal_period_is_not_stated_as_a_promise(tmp_path):

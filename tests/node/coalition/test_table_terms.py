@@ -51,9 +51,9 @@ def test_a_policy_needs_only_tables():
     assert [entry.data_class for entry in policy.assets] == ["answers", "pooled"]
     assert (policy.critical, policy.purposes[0].name) == (("tables",), "research")
     assert len(written(POLICY + '[[assets]]\npattern = "*/**"\ndata_class = "internal"').policy.assets) == 1
-    with pytest.raises(ConfigError, match="two policies describe the table visits"):
+    with pytest.raises(ConfigError, match="Table visits is defined in two policies"):
         digests_of([source, NamedPolicy("other", policy)])
-    with pytest.raises(ConfigError, match=r"needs an upgrade.*coalition upgrade"):
+    with pytest.raises(ConfigError, match=r"requires a coalition upgrade.*coalition upgrade"):
         require_readable(
             [source], [engine for engine, edition in ENGINES.items() if edition == Edition.FOURTH]
         )
@@ -65,18 +65,18 @@ def test_a_policy_needs_only_tables():
         ("person", "persons", ":3:.*did you mean person"),
         ("= 10\n", "= 4\n", ":4:.*from 5"),
         ('"text"', '"txt"', ":5:.*did you mean text"),
-        ("ward", "Patient_ID", ":5:.*person's column"),
-        ("ward", "Sex", "letter case"),
-        ("[0, 1]", '[0, "1"]', "one type"),
-        ("\nage", "\ndied", ":7:.*two values"),
+        ("ward", "Patient_ID", ":5:.*`person` column"),
+        ("ward", "Sex", "case-insensitive"),
+        ("[0, 1]", '[0, "1"]', "the same type"),
+        ("\nage", "\ndied", ":7:.*two possible values"),
         ("from", "form", ":7:.*did you mean from"),
         ("50", "0", "ascend"),
         ("50", "0.001", "wider bins"),
         ("0.1", "200", ":8:.*ascend"),
         ("0.1", "nan", "18 digits"),
-        ("places = 2, ", "", "needs places"),
+        ("places = 2, ", "", "`places` is required"),
         ("places", "place", "did you mean places"),
-        ('age = "integer"', 'age = "float"', "another type"),
+        ('age = "integer"', 'age = "float"', "a different type"),
         ("least_group = 10", "askers = []", "one or more"),
     ],
 )
@@ -94,11 +94,14 @@ def test_publishing_says_the_terms_their_changes_and_names_that_fit_nothing():
             written(text)
             return comity("policy", "publish", "--policy", "policy.toml", "--yes", "--home", home.path).output
 
-        assert "+ Questions may group and filter by sex: text; values female, male." in published(POLICY)
-        assert "at least 10 persons" in comity("coalition", "show", "--home", home.path).output
+        assert "+ Queries may group and filter by sex (text; values female, male)." in published(POLICY)
+        assert "at least 10 individuals" in comity("coalition", "show", "--home", home.path).output
         changed = POLICY.replace("least_group = 10", 'askers = ["nort.example"]\napproval = "data-stewart"')
         output = published(changed + '[[releases]]\ndata_class = "pooled"\nrecipients = ["*"]')
-    assert re.findall(r"(.) A figure .* (\d+) persons", output) == [("-", "10"), ("+", "5")]
+    assert re.findall(r"(.) A site shares an aggregate .* (\d+) individuals", output) == [
+        ("-", "10"),
+        ("+", "5"),
+    ]
     assert "female" not in output
     for warning in ("did you mean north.example", "did you mean data-steward", "answers_unreleased"):
         assert warning in output
@@ -130,7 +133,7 @@ def test_a_sample_gives_terms_without_rare_values_and_extremes():
         ("area", "text", True, False, ("00", "01", "02"), ()),
         ("cost", "float", False, True, (), ("85",)),
     ]
-    assert "guessed that patient_id" in notes[0]
+    assert "assumed that patient_id" in notes[0]
     beside = Founding.of("study", ["export"], "research", [], None, text).policies[0].policy
     assert (beside.tables, len(beside.assets)) == ((terms,), 3)
     with pytest.raises(ConfigError, match="did you mean data-protection-officer"):

@@ -82,7 +82,7 @@ def three(here: Studies, **addresses: str) -> list[Member]:
 def says_everywhere(member: Member, words: str) -> None:
     for command, status in ((("node", "status"), 0), (("node", "doctor"), 1), (("why", "released"), 0)):
         said = member.says(*command, status=status)
-        assert "No decision is possible" in said
+        assert ("No decision is possible" if command[0] == "why" else "No decisions can be made") in said
         assert words in said
 
 
@@ -90,7 +90,7 @@ def says_everywhere(member: Member, words: str) -> None:
 def test_members_that_cannot_meet_are_named(here: Studies) -> None:
     north, south, institute = three(here)
     here.start(north)
-    says_everywhere(north, f"{INSTITUTE}, {NORTH} and {SOUTH} cannot meet")
+    says_everywhere(north, f"{INSTITUTE}, {NORTH}, and {SOUTH} can't reach each other")
     # In memory they do meet, as with addresses that only they know.
     here.start(south)
     here.start(institute)
@@ -119,7 +119,7 @@ def test_connected_members_that_cannot_vote_are_no_quorum(
     north.step("released", wait_s=0)
     eventually(lambda: not north.reader().status()["quorum_reachable"])
     says_everywhere(north, f"{INSTITUTE} and {SOUTH} did not vote")
-    assert "nobody has to" not in north.says("why", "released")
+    assert "no action needed" not in north.says("why", "released")
 
 
 @pytest.mark.slow
@@ -134,14 +134,16 @@ def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
         drafter.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", file)
     south.comity("coalition", "sign", first)
     words = shlex.split(
-        south.says("coalition", "sign", second, status=2).rpartition("withdraw it: comity ")[2]
+        south.says("coalition", "sign", second, status=2).rpartition("withdraw it with: comity ")[2]
     )
-    assert "only if no copy" in comity(*words, status=2).errors
+    assert "only if no signed copy" in comity(*words, status=2).errors
     comity(*words, "--yes")
     assert not first.exists()
     south.comity("coalition", "sign", second)
     south.comity("coalition", "propose", second)
-    assert "cannot be withdrawn" in south.says("coalition", "sign", second, "--undo", "--yes", status=2)
+    assert "Can't withdraw your signature" in south.says(
+        "coalition", "sign", second, "--undo", "--yes", status=2
+    )
     assert second.exists()
 
 
@@ -156,7 +158,10 @@ def test_two_organizations_get_two_addresses_and_admitting_warns(monkeypatch: py
             != read_card(place / SOUTH / "card.toml").addresses
         )
         said = comity("coalition", "admit", place / SOUTH / "card.toml", "--home", NORTH, "--json")
-        assert "warning: this is your coalition of one. A partner that you admit can get all" in said.errors
+        assert (
+            "warning: This is your organization's single-member coalition. Any partner you admit"
+            in said.errors
+        )
 
 
 def test_commands_that_read_find_the_local_node_of_this_project_only(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -57,20 +57,20 @@ def test_a_result_is_pooled_over_two_regions_verified_and_marked(tmp_path):
         south.members[2].reader().verify_version(VerificationForm("secret_released", "failed"))
         eventually(lambda: institute.version("pooled")["marks"])
         said = eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
-        assert "south0.example/regional has no voucher in force from south" in said["voucher_missing"]
+        assert "south0.example/regional has no valid voucher from south" in said["voucher_missing"]
 
 
 def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
     north, alliance, _ = carried(here)
-    institute, sentence = alliance.institute, "signed by 2 of 2, north0.example, north1.example"
+    institute, sentence = alliance.institute, "signed by 2 of 2 members: north0.example, north1.example"
     institute.make("pooled", *alliance.inputs)
     state = institute.version("pooled")["governance"]
     assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
     assert [each.partition(".")[0] for each in state["owners"]] == ["institute", "north", "north0"]
     assert sentence in institute.says("why", "pooled")
     shown = institute.says("lineage", "show", "pooled")
-    assert (shown.count(sentence), "by the word of" in shown) == (2, False)
-    assert "fingerprint to compare" in institute.says("coalition", "show", "--full")
+    assert (shown.count(sentence), "derived from internal data" in shown) == (2, False)
+    assert "fingerprint (confirm it" in institute.says("coalition", "show", "--full")
     report, roots = tmp_path / "report", tmp_path / "roots.toml"
     institute.comity("audit", "--out", report)
     institute.comity("coalition", "roots", "--out", roots)
@@ -85,7 +85,7 @@ def test_why_lineage_and_the_report_name_the_quorum(here, tmp_path):
     north.members[1].comity("audit", "--out", tmp_path / "of-the-region")
     for member, is_told in zip(north.members, (False, True), strict=True):
         said = member.says("uses", "north1.example/secret_released", "--made", "--coalition", "north")
-        assert ("cross into other coalitions" in said) == is_told
+        assert ("transferring data to other coalitions" in said) == is_told
 
 
 def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(here):
@@ -95,7 +95,7 @@ def test_the_answer_says_whose_votes_are_missing_and_the_node_goes_on_by_itself(
     eventually(lambda: north.carrier.reader("north").status()["reachable"] == 2)
     form = north.carrier.form("regional", "secret_pool", wait_s=0.3)
     said = eventually(lambda: causes(north.carrier.bridge.submit_step(form)).get("voucher_votes_missing"))
-    assert said.endswith("3 members of north, and these have not signed: north2.example (silent)")
+    assert said.endswith("3 members of north, and the following have not signed: north2.example (silent)")
     here.start(north.members[2])
     eventually(lambda: north.carrier.bridge.submit_step(form).outcome == "execute")
 
@@ -105,10 +105,10 @@ def test_an_owner_ends_its_agreement_and_gives_it_again(here):
     north.members[1].comity("transition", "withdraw", agreed)
     eventually(lambda: lacks(alliance.institute, "pooled", *alliance.inputs))
     assert (
-        "north1.example has not agreed"
+        "north1.example has not consented"
         in lacks(north.carrier, "pooled", *alliance.inputs)["owner_not_agreed"]
     )
-    with pytest.raises(NodeError, match="has not agreed"):
+    with pytest.raises(NodeError, match="has not consented"):
         north.carrier.step("regional", "secret_pool")
     agree(north.members[1], "north", alliance.id, "*/**")
     assert alliance.institute.step("pooled", *alliance.inputs).outcome == "execute"
@@ -156,14 +156,14 @@ def test_a_class_without_a_translation_refuses_and_a_dry_run_collects_nothing(he
     entry = recognising(here, north.carrier, "north", 'other = "pooled"')
     here.change("alliance", alliance.members, policy(IN_ALLIANCE, more=entry), ADMITTED)
     said = causes(north.carrier.step("regional", "secret_pool"))["class_untranslated"]
-    assert said.endswith("translate: place, regional")
+    assert said.endswith("no mapping for these classes from north: place, regional")
 
 
 def test_sealed_data_cross_only_into_a_coalition_that_seals_them(here):
     north, alliance, _ = carried(here)
     here.change("north", north.members, f'sealed = ["regional"]\n{IN_REGION}', SMALL_GROUPS)
     form = north.carrier.form("regional", "secret_pool")
-    with pytest.raises(NodeError, match="north seals, and alliance does not seal it"):
+    with pytest.raises(NodeError, match="is sealed in north, but the policy of alliance does not seal it"):
         north.carrier.bridge.submit_step(form)
     here.change("alliance", alliance.members, f'sealed = ["pooled"]\n{alliance.text}', ADMITTED)
     assert north.carrier.bridge.explain(form).outcome == "execute"
@@ -188,7 +188,7 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     nation = here.found("nation", [institute, ministry], text, ADMITTED)
     agree(north.carrier, "alliance", nation, "*/national")
     eventually(lambda: institute.reader("alliance").transitions())
-    with pytest.raises(NodeError, match="no voucher in force says that their owners agree"):
+    with pytest.raises(NodeError, match="no active voucher confirms that the data's owners consent"):
         institute.step("national", "pooled")
     north.agree(nation, "*/national")
     eventually(lambda: institute.bridge.explain(institute.form("national", "pooled")).outcome == "execute")
@@ -205,9 +205,12 @@ def test_data_reach_a_third_level_only_with_the_agreement_of_the_first(here):
     [
         ('roots = "missing.toml"\nclasses = { a = "b" }', "missing.toml"),
         ('roots = "policy.toml"\nclasses = { a = "b" }', "roots"),
-        ('roots = "r.toml"\nclasses = { a = "B" }', "a table from the other coalition's classes to yours"),
+        (
+            'roots = "r.toml"\nclasses = { a = "B" }',
+            "a table that maps the other coalition's classes to yours",
+        ),
         ('roots = "r.toml"\nclasses = { a = "b" }\ntier = 4', "a trust tier from 0 to 3"),
-        ('roots = "r.toml"\nclasses = { a = "b" }\nuntil = "soon"', "a day without quotes"),
+        ('roots = "r.toml"\nclasses = { a = "b" }\nuntil = "soon"', "a date without quotes"),
         (
             'roots = "r.toml"\nclasses = { a = "b" }\n[[recognises]]\nroots = "r.toml"\nclasses = { a = "b" }',
             "already",

@@ -67,11 +67,13 @@ def test_a_restored_carrier_withdraws_and_marks_what_it_has_carried_since_the_ba
     eventually(lambda: lacks(institute, "pooled", *alliance.inputs))
     assert "crossing_lost" in eventually(lambda: lacks(north.carrier, "pooled", "regional"))
     said = north.carrier.says("why", "regional", status=None)
-    assert ("no voucher in force" in said, "[crossing_lost]" in said) == (True, True), said
+    assert ("no valid voucher" in said, "[crossing_lost]" in said) == (True, True), said
     assert not institute.version("pooled")["marks"]
     north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
-    assert "data that north0.example has carried" in institute.says("why", *alliance.inputs, status=None)
+    assert "data that north0.example imported from another coalition" in institute.says(
+        "why", *alliance.inputs, status=None
+    )
 
 
 def test_a_result_goes_down_into_a_region_and_comes_back(here):
@@ -118,16 +120,16 @@ def test_the_revocation_of_a_voucher_outlasts_a_pruning_and_an_absent_member(aft
     for _ in range(2):
         north.pool()
         carrier.make("regional", "secret_pool")
-    assert "no voucher" not in carrier.says("why", "regional")
+    assert "no valid voucher" not in carrier.says("why", "regional")
     alliance.institute.stop()
     north.members[1].comity("transition", "withdraw", agreed)
     eventually(lambda: len(carrier.records("alliance", "revocation")) == 3)
     assert "[owner_not_agreed]" in carrier.says("why", "regional")
     prune(here, carrier)
     listed = ("credential", "revocations", "--coalition", "alliance")
-    assert carrier.says(*listed).count("not effective yet") == 3
+    assert carrier.says(*listed).count("not yet effective") == 3
     after_hours(25)
-    assert carrier.says(*listed).count("the voucher has ended") == 3
+    assert carrier.says(*listed).count("the voucher has expired") == 3
 
 
 def test_a_carrier_withdraws_a_voucher_of_its_earlier_key(here):
@@ -168,7 +170,7 @@ def test_a_carrier_with_rules_of_its_own_pools_two_regions_and_carries_the_resul
     north.members[1].reader().verify_version(VerificationForm("secret_released", "failed"))
     eventually(lambda: carrier.version("national", "nation")["marks"])
     eventually(lambda: carrier.records("alliance", "revocation"))
-    with pytest.raises(NodeError, match=r"north0\.example/regional has no voucher in force from north"):
+    with pytest.raises(NodeError, match=r"north0\.example/regional has no valid voucher from north"):
         carrier.step("national", "pooled")
     eventually(lambda: not carrier.bridge.releasable(copy).allowed)
 
@@ -179,7 +181,9 @@ def test_each_owner_agrees_to_the_crossing_and_to_a_copy_above(here):
     here.change("north", north.members, IN_REGION + release)
     alliance = Alliance.founded(here, north)
     north.pool()
-    with pytest.raises(NodeError, match=r"north1\.example, which has not .* holds for north2\.example"):
+    with pytest.raises(
+        NodeError, match=r"north1\.example, which has not .* Consent is also missing from north2\.example"
+    ):
         north.carrier.step("regional", "secret_pool")
     agreed = north.agree(alliance.id)
     copy = ReleaseForm(north.carrier.make("regional", "secret_pool").actuation, "institute.example")

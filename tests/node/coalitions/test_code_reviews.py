@@ -108,16 +108,18 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     here.found("home", [north], policy({"*/**": "internal"}), AT_HOME)
     work, coder = Checkout(here.place / "work", "letters"), agent(north, "--asset", "**")
     first = work.run(north)
-    assert "(letters: this node knows no review); nobody has a credential" in wanted(first)
+    assert "(letters: this node has no review on record); no one has a credential" in wanted(first)
     ann, bo = officer(north), officer(north)
     work.sign(coder, "author", "letters")
     work.sign(bo, "author", "letters")
-    assert "an agent cannot review" in work.refusal(coder, "letters")
+    assert "agents can't review" in work.refusal(coder, "letters")
     assert "is an author of this code" in work.refusal(bo, "letters")
     assert "does not cover" in work.refusal(
         Holder.new(north, "person").issue("--action", "approve", "--asset", "x"), "*"
     )
-    assert f"{ann.name} can review: `comity code review {NORTH}/letters --key" in wanted(work.run(north))
+    assert f"{ann.name} can review it with `comity code review {NORTH}/letters --key" in wanted(
+        work.run(north)
+    )
     assert bo.name not in north.says("waiting")
     work.sign(ann, "review", first.intent[:16])
     north.work(permitted(north, first))
@@ -139,16 +141,16 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     an_output_is_left_out(north, work, ann)
     work.change("third")
     (note,) = work.sign(ann, "review", "letters")["notes"]
-    assert f"{changed.intent[:16]} waits with another code digest" in note
+    assert f"{changed.intent[:16]} has a different code digest" in note
     assert "changed wording.py" in note
     work.change("second")
     (review,) = work.sign(ann, "review", "*")["statements"]
     permitted(north, changed)
     backup = here.place / "backup"
     north.comity("node", "backup", backup)
-    assert "that this key has signed" in withdraw(bo, review["record"], 2)["error"]["message"]
+    assert "signed with this key" in withdraw(bo, review["record"], 2)["error"]["message"]
     withdraw(ann, review["record"])
-    with pytest.raises(NodeError, match="speaks against it"):
+    with pytest.raises(NodeError, match="invalidates the permit"):
         north.bridge.start(StartForm(changed.intent, "letters"))
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
 
@@ -159,7 +161,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     monkeypatch.setattr(code_reviews, "DAY_S", 0)
     work.change("fourth")
     (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
-    assert "does not count: it ended" in wanted(work.run(north))
+    assert "is not valid: it expired" in wanted(work.run(north))
     monkeypatch.setattr(code_file_lists, "SOURCES_KEPT_MAX", 4)
     after_pruning(north, work, review, ended)
 
@@ -191,7 +193,7 @@ def an_output_is_left_out(north, work, ann) -> None:
     assert [each["asset"] for each in row["assets"]] == [f"{NORTH}/ward/letters"]
     assert f"comity code review {NORTH}/ward/letters --key" in north.says("waiting")
     said = north.says("why", "ward/letters", status=None)
-    assert ("is deferred" in said, ": left out, " in said, "refuse" in said) == (True, True, False)
+    assert ("is deferred" in said, ": not included, " in said, "refuse" in said) == (True, True, False)
     work.sign(ann, "review", "ward/*")
     assert all(row["intent"] for row in north.comity("waiting"))
 
@@ -211,7 +213,7 @@ def a_preview_waits(north, work, ann) -> None:
     work.change("previewed")
     wanted(work.run(north, credential="preview/pr-1"))
     (note,) = work.sign(ann, "review", "letters")["notes"]
-    assert "will not count for the request in preview/pr-1" in note
+    assert "will not apply to the request in preview/pr-1" in note
     permitted(north, work.run(north))
     work.change("second")
 
@@ -220,7 +222,7 @@ def after_a_restore(here, north, work, backup) -> None:
     restore(here, north, backup)
     restored = now()
     north.comity("node", "restore", "--confirm")
-    assert "it is from before a restore" in wanted(work.run(north))
+    assert "it predates a restore" in wanted(work.run(north))
     eventually(lambda: now() > restored)
 
 
@@ -257,8 +259,8 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
 
     theirs.change("second")
     waiting = theirs.run(institute)
-    assert f"a review of the code by somebody of {NORTH} (pooled: since" in wanted(waiting)
-    assert "and this is not one" in theirs.refusal(local, "pooled")
+    assert f"a code review by someone from {NORTH} (pooled: changes since" in wanted(waiting)
+    assert "this review does not qualify" in theirs.refusal(local, "pooled")
     ours.change("second")
     (shown,) = north.comity("code", "show", f"{INSTITUTE}/pooled", "--checkout", ours.folder)
     assert (shown["is_awaited"], shown["changes"]["changed"]) == (True, ["wording.py"])
@@ -276,8 +278,8 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     for coalition in ("study", "home"):
         ci.issue("--class", "officer", "--action", "approve", "--asset", "**", "--coalition", coalition)
     forge = ("released", "--revision", "abc1234", "--forge-author", "Augusta Byron", "--forge-reviewer")
-    assert "differs from the authors" in work.refusal(ci, *forge, "augusta byron")
-    assert "only say what a forge recorded" in work.refusal(ci, "released")
+    assert "someone other than the authors" in work.refusal(ci, *forge, "augusta byron")
+    assert "can only report a review recorded by" in work.refusal(ci, "released")
     signed = work.sign(ci, "review", *forge, "Bo Diddley")["statements"]
     assert len(signed) == 2
     assert not any(
@@ -286,10 +288,10 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     )
     north.work(work.run(north))
     said = north.says("code", "show", "released", "--checkout", work.folder)
-    assert ("says CI" in said, "reviewed by" in said) == (True, False)
+    assert ("according to CI" in said, "reviewed by" in said) == (True, False)
     letters = Checkout(here.place / "letters", "letters")
     letters.sign(ci, "review", "letters", *forge[1:], "Bo Diddley")
-    assert "does not meet a rule that asks for a person's review" in wanted(letters.run(north))
+    assert "does not satisfy a rule that requires review by a person" in wanted(letters.run(north))
     assert len(withdraw(ci, signed[0]["record"])["withdrawn"]) == 2
     assert "it was withdrawn" in wanted(work.run(north))
 
@@ -316,7 +318,7 @@ def test_only_the_review_of_code_in_use_is_a_problem_and_its_reviewer_renews_it(
             work.sign(ann, "review", "letters")
             north.work(work.run(north))
         clock.day = 80
-        assert "the review of the code of" in work.run(north).warnings[0]
+        assert "the code review for" in work.run(north).warnings[0]
         (row,) = north.comity("renew", "--check", status=1)["endings"]
         assert "--key FILE" in north.says("renew", row["id"][:12], "--yes", status=1)
         clock.day = 95

@@ -63,14 +63,16 @@ def test_a_command_that_cannot_know_lists_the_coalitions(
     north, _ = clinic_and_institute(here)
     for words in ("owner-policy publish --consent *=live", "intent list --json", "coalition leave"):
         said = north.says(*words.split(), status=2)
-        assert "several coalitions could be meant: home, study" in said
+        assert "More than one coalition matches: home, study" in said
         assert "--coalition NAME" in said
-    assert "It belongs to: home, study" in north.says("intent", "list", "--coalition", "stdy", status=2)
+    assert "Its coalitions are: home, study" in north.says("intent", "list", "--coalition", "stdy", status=2)
     monkeypatch.setenv("COMITY_COALITION", "study")
     assert len(north.comity("node", "status")["members"]) == 2
     # The variable may name a coalition before the home has joined it.
     monkeypatch.setenv("COMITY_COALITION", "later")
-    assert "no coalition 'later'" in north.says("owner-policy", "publish", "--consent", "*=live", status=2)
+    assert "not in a coalition named 'later'" in north.says(
+        "owner-policy", "publish", "--consent", "*=live", status=2
+    )
     here.found("later", [north], IN_STUDY)
     assert len(north.comity("node", "status")["members"]) == 1
 
@@ -253,7 +255,7 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
             member.comity("coalition", "join", file)
         if not others:
             said = north.says("key", "renew", "--organization-key", key, status=2)
-            assert "the newest epoch of study has another key" in said
+            assert "The latest epoch of study doesn't list this key" in said
     north.comity("key", "renew", "--organization-key", key, "--again", "all")
     here.restart(north)
     for name in ("home", "study"):
@@ -269,9 +271,9 @@ def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     eventually(lambda: north.records("study", "permit"))
     answer = north.bridge.submit_step(form)
     assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
-    assert "== study ==\nThis coalition has no record" in north.says("why", answer.intent[:16])
+    assert "== study ==\nThis coalition has no matching records" in north.says("why", answer.intent[:16])
     (seen,) = eventually(institute.reader().intents)
-    assert "from data of another coalition" in institute.says("intent", "show", seen["intent"])
+    assert "from another coalition's data" in institute.says("intent", "show", seen["intent"])
     officer(north, "home")(answer.intent)
     north.work(north.bridge.step(answer.intent, 10.0))
 

@@ -73,7 +73,7 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
     here.change("study", [north, institute], policy({"*/**": "released"}), on("released", REFUSED))
     eventually(lambda: modes(study)[-1] == AuditMode((released, secret)))
     north.comity("observe", "end", "released")
-    assert f"enforced now: {released}" in north.says("observe", "report", "--coalition", "study")
+    assert f"are now enforced: {released}" in north.says("observe", "report", "--coalition", "study")
     assert north.step("released").outcome == "refuse"
     assert said(Home(institute.home), "audit_mode") == []
 
@@ -82,14 +82,14 @@ def test_each_coalition_gets_its_own_record_before_a_step_runs(here: Studies) ->
     study.store.write_bytes(b"damaged" * 1_000)
     here.start(north)
     count = len(modes(home))
-    assert "audit mode has not begun" in north.says("observe", "start", "other", status=2)
+    assert "Audit mode was not enabled" in north.says("observe", "start", "other", status=2)
     home.observed.write_text(json.dumps(["*/**"]))
     assert north.bridge.governed_assets().observed == [secret]
     assert north.step("secret_patients").outcome == "ungoverned"
-    with pytest.raises(NodeError, match="is out"):
+    with pytest.raises(NodeError, match="is unavailable"):
         north.step("released")
-    assert "cannot sign that yet" in north.comity("observe", "end", "*/**")["warnings"][0]
-    with pytest.raises(NodeError, match="is out"):
+    assert "cannot sign the change yet" in north.comity("observe", "end", "*/**")["warnings"][0]
+    with pytest.raises(NodeError, match="is unavailable"):
         north.step("secret_patients")
     assert len(modes(home)) == count
 
@@ -123,7 +123,7 @@ def test_a_stopped_node_signs_through_the_command(here: Studies) -> None:
     north.stop()
 
     sql(home.store, "UPDATE logs SET ahead = (SELECT note FROM checkpoints)")
-    assert "audit mode has not begun" in north.says("observe", "start", "b", status=2)
+    assert "Audit mode was not enabled" in north.says("observe", "start", "b", status=2)
     assert (runs_without_node(north, "a"), runs_without_node(north, "b")) == (True, False)
 
 
@@ -167,7 +167,7 @@ def test_a_pruning_is_signed_and_the_log_goes_on(here: Studies, before: str) -> 
         north.comity("key", "renew")
     else:
         sql(study.store, "UPDATE logs SET ahead = (SELECT note FROM checkpoints)")
-        with pytest.raises(ConfigError, match=r"nothing was removed.*comity key renew"):
+        with pytest.raises(ConfigError, match=r"[Nn]othing was removed.*comity key renew"):
             prune(study)
         sql(study.store, "UPDATE logs SET ahead = x''")
     assert prune(study)
@@ -209,6 +209,6 @@ def test_a_log_whose_row_was_deleted_does_not_begin_again(here: Studies) -> None
     north.stop()
     home = Home(north.home)
     sql(home.store, "DELETE FROM logs")
-    with pytest.raises(StoreError, match="lacks a log"), stopped_node(home):
+    with pytest.raises(StoreError, match="is missing a log"), stopped_node(home):
         pass
     assert [each["cause"] for each in said(home, "log_begins")] == ["start"]

@@ -67,7 +67,7 @@ def test_a_partner_holds_only_the_allowed_fields(here: Studies) -> None:
     north.reader().verify_version(VerificationForm("secret_patients", "failed"))
     eventually(lambda: institute.version("pooled")["marks"])
     # The partner asks for all that it could know the ids of.
-    with pytest.raises(NodeError, match="nor a connected member holds"):
+    with pytest.raises(NodeError, match="not found on this node or on any connected member's node"):
         institute.reader().record(first.actuation)
 
     (intent,) = (
@@ -176,7 +176,7 @@ def test_leaving_does_not_free_the_data_of_others(here: Studies) -> None:
     institute.make("first", "pooled")
     institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
     for name in ("first", "pooled", RELEASED):
-        with pytest.raises(NodeError, match="the coalition study has members that own data"):
+        with pytest.raises(NodeError, match="coalition study has members that own data"):
             institute.step("second", name)
     assert institute.step("pooled").votes == {INSTITUTE: "execute"}
 
@@ -188,7 +188,7 @@ def test_data_enter_another_study_only_with_their_owners_agreement(here: Studies
     second = here.found("second", [institute, east], policy({"*/report": "report"}))
     institute.make("first", "pooled")
     for detour in ("pooled", "first"):
-        with pytest.raises(NodeError, match=f"data of {NORTH}, which has not agreed") as refused:
+        with pytest.raises(NodeError, match=f"data owned by {NORTH}, which has not consented") as refused:
             institute.step("report", detour)
     assert east.records("second", "intent") == []
     command = refused.value.hint.partition("comity ")[2].split()
@@ -208,7 +208,7 @@ def test_data_enter_another_study_only_with_their_owners_agreement(here: Studies
     east.make("own", f"{INSTITUTE}/report")
     assert set(east.step("later", "own").votes) == {INSTITUTE, EAST}
     here.found("third", [east, here.member("west.example")], policy({"*/onward": "report"}))
-    with pytest.raises(NodeError, match="has not agreed"):
+    with pytest.raises(NodeError, match="has not consented"):
         east.step("onward", "own")
 
 
@@ -241,9 +241,9 @@ def test_a_preview_does_not_cross_into_production(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.comity("preview", "start", "pr-1", "--class", "data-steward", "--coalition", "home")
     north.make("secret_patients", credential="preview/pr-1")
-    with pytest.raises(NodeError, match="no record of how"):
+    with pytest.raises(NodeError, match="no materialization record"):
         north.step("released", "secret_patients")
-    with pytest.raises(NodeError, match="no credential in force for 'preview/pr-1' in study"):
+    with pytest.raises(NodeError, match="no active credential for 'preview/pr-1' in study"):
         north.step("released", "secret_patients", credential="preview/pr-1")
 
 

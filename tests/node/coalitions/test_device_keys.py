@@ -83,7 +83,7 @@ def test_an_organization_moves_its_key_into_a_token(here: Studies, monkeypatch: 
     institute.make("pooled", "north.example/released")
     institute.comity("lineage", "export", "pooled", "--out", here.place / "bundle")
     comity("verify", here.place / "bundle", "--roots", institute.home / "roots.toml")
-    assert "has the suite p256" in north.says("node", "doctor")
+    assert "organization key (p256)" in north.says("node", "doctor")
     assert not [path for path, data in files_in(north.home).items() if PIN.encode() in data]
 
 

@@ -69,7 +69,7 @@ def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partn
     for coalition in ("home", "study"):
         (made,) = north.comity("why", "--subject", 4711, "--coalition", coalition)["decisions"]
         assert [each["asset"] for each in made["inputs"]] == [f"{NORTH}/secret_patients"]
-    assert north.says("why", "--subject", 4711).count("found a decision about this subject in 1") == 2
+    assert north.says("why", "--subject", 4711).count("found decisions about this person in 1") == 2
     institute.reader("study").lineage(f"{NORTH}/released")
     nothing = {"searched": 0, "decisions": [], "unchecked": []}
     assert institute.comity("why", "--subject", 4711, "--coalition", "study") == nothing
@@ -112,7 +112,7 @@ def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Stud
     north.make("secret_patients")
     answer = north.step([OutputForm("released", columns=["sex", "days"])], "secret_patients")
     start = north.bridge.start(StartForm(answer.intent, "released")).start
-    with pytest.raises(NodeError, match="days is outside"):
+    with pytest.raises(NodeError, match="does not allow the column days"):
         north.bridge.actuate(
             ActuationForm(answer.intent, start, "released", DIGEST, 1, "text/csv", columns=["sex", "days"])
         )
@@ -129,7 +129,7 @@ def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
     answer = north.step([OutputForm("released", columns=["age", "days"])], "secret_patients")
     assert answer.outcome == "refuse"
     assert "extent_empty" in [cause.code for cause in answer.causes]
-    with pytest.raises(NodeError, match="not every coalition"):
+    with pytest.raises(NodeError, match="not been permitted by every coalition"):
         north.bridge.start(StartForm(answer.intent, "released"))
 
 
@@ -170,7 +170,7 @@ def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) 
     approve_in_study(answer.intent)
     eventually(lambda: standings(north, "study") == ["permitted"])
     assert north.bridge.submit_step(form).outcome == "defer"
-    with pytest.raises(NodeError, match="not every coalition"):
+    with pytest.raises(NodeError, match="not been permitted by every coalition"):
         north.bridge.start(StartForm(answer.intent, "released"))
     approve_at_home(north.reader("home").intents()[0]["intent"])
     assert north.bridge.step(answer.intent, 10.0).outcome == "execute"

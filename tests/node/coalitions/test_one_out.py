@@ -51,11 +51,11 @@ def findings(member: Member, about: str) -> list[dict[str, Any]]:
 def goes_on_at_home(north: Member) -> None:
     eventually(lambda: north.reader("home").status()["votes"])
     north.make("secret_patients")
-    assert "the coalition study decides on north.example/released" in refusal(north, "released")
-    assert "The coalition study is out: " in north.says("node", "status")
+    assert "The coalition study, which governs north.example/released" in refusal(north, "released")
+    assert "Coalition study is unavailable: " in north.says("node", "status")
     probed = north.comity("node", "status")
     assert (list(probed["statuses"]), list(probed["unavailable"])) == (["home"], ["study"])
-    assert "it is out" in findings(north, "in study")[0]["sentence"]
+    assert "The coalition is unavailable" in findings(north, "in study")[0]["sentence"]
 
 
 @pytest.mark.quick
@@ -74,7 +74,7 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     study.store.write_bytes(b"damaged" * 1_000)
     here.start(north)
     goes_on_at_home(north)
-    assert "decides on north.example/summary" in refusal(north, "report", "summary")
+    assert "governs north.example/summary" in refusal(north, "report", "summary")
     assert north.bridge.partner_assets() == partners
     for call in (
         lambda: north.bridge.actuate(
@@ -83,10 +83,10 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
         lambda: north.bridge.step(begun.intent),
         lambda: north.read("summary"),
     ):
-        with pytest.raises(NodeError, match=r"study .*is out"):
+        with pytest.raises(NodeError, match=r"study .*is unavailable"):
             call()
     assert "*/released" in north.bridge.governed_assets().patterns
-    assert "answers lack its records" in north.says("uses", "secret_patients")
+    assert "its records are missing from the results" in north.says("uses", "secret_patients")
     north.says("node", "status", "--until", "quorum", status=1)
 
     north.stop()
@@ -95,11 +95,11 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     here.start(north)
     goes_on_at_home(north)
     # The only file that can be read is not the only one that could be meant.
-    assert "several coalitions" in north.says("owner-policy", "publish", "--consent", "*=live", status=2)
+    assert "More than one coalition" in north.says("owner-policy", "publish", "--consent", "*=live", status=2)
     north.comity("coalition", "join", sound)
     here.until_all(north, "study")
     assert north.step("report", "summary").outcome == "execute"
-    assert "it is out" not in str(findings(north, "in study"))
+    assert "The coalition is unavailable" not in str(findings(north, "in study"))
 
 
 def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here: Studies) -> None:
@@ -111,11 +111,11 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     here.start(north)
     north.make("two", "ungoverned")
     assert north.step("free").outcome == "ungoverned"
-    assert "first decides on" in refusal(north, "one")
+    assert "first, which governs" in refusal(north, "one")
     north.stop()
     Home(north.home).reach.write_text("{")
     here.start(north)
-    assert "may decide on" in refusal(north, "two")
+    assert "may govern" in refusal(north, "two")
 
 
 @pytest.mark.parametrize("is_store", [True, False])
@@ -139,7 +139,7 @@ def test_a_coalition_that_fails_is_closed(
 
     monkeypatch.setattr(CoalitionCore, "maintain", maintain)
     eventually(is_out)
-    assert "study decides on" in refusal(north, "released")
+    assert "study, which governs" in refusal(north, "released")
     assert north.step("secret_patients").outcome == "execute"
 
 
@@ -155,8 +155,8 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
         write_coalition(home.coalition, replace(file, records=(*file.records, short)))
     here.start(north)
     north.make("secret_patients")
-    assert "certificate in it ended" in refusal(north, "released")
-    assert "The coalition study is out: the certificate of this node ended" in north.says("node", "status")
+    assert "certificate for it expired" in refusal(north, "released")
+    assert "Coalition study is unavailable: this node's certificate expired" in north.says("node", "status")
     (ended,) = (each for each in findings(north, "in study") if each["check"] == "certificate")
     renewed = comity(*shlex.split(ended["command"])[1:], "--yes", "--json").json["endings"]
     assert [(row["coalition"], row["done"]) for row in renewed] == [("study", True)]
@@ -174,15 +174,15 @@ def test_a_dismissal_is_told_while_the_node_runs(here: Studies) -> None:
     north.comity("coalition", "sign", file)
     institute.comity("coalition", "join", file)
     eventually(lambda: any(line["event"] == "member_left" for line in here.lines))
-    (left,) = eventually(lambda: [e for e in findings(north, "in study") if "--at-once" in e["command"]])
-    assert "study is out: north.example is no member" in north.says("node", "status")
+    (left,) = eventually(lambda: [e for e in findings(north, "in study") if "--immediately" in e["command"]])
+    assert "study is unavailable: north.example is not a member" in north.says("node", "status")
     # A former member gets the later epochs, but not their policies.
     site = here.site("later", policy({"*/pooled": "pooled"}))
     institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
     institute.comity("coalition", "join", site / "next.toml")
     eventually(lambda: north.reader("study").status()["epoch"] == 2)
     north.make("secret_patients")
-    with pytest.raises(NodeError, match="has dismissed this organization"):
+    with pytest.raises(NodeError, match="removed your organization"):
         north.step("released")
     comity(*shlex.split(left["command"])[1:])
     assert north.step("released").outcome == "execute"

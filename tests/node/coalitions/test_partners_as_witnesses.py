@@ -102,7 +102,7 @@ def test_partners_get_checkpoints_only_with_the_setting_and_pass_none_on(sent, h
     north.says("audit", "--coalition", "home", "--out", here.place / "report")
     said = comity("verify", here.place / "report", "--roots", Home(north.home).roots).output
     assert all(
-        f"Unconfirmed, and not counted: the key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
+        f"Cosignatures from the unconfirmed key {member}/node/n1+" in said for member in (INSTITUTE, SOUTH)
     )
 
 
@@ -139,8 +139,8 @@ def test_a_report_is_green_only_if_the_partners_have_cosigned_for_it(here):
     assert exceptions("running") == ""
     north.stop()
     # An end that was cut off would look the same.
-    assert "cosigned the log only until" in exceptions("stopped")
+    assert "cosigned the log only up to" in exceptions("stopped")
     sql(stores(north)[0], "DELETE FROM witnessed")
-    assert "lacks the key of that witness" in exceptions("hidden")
+    assert "does not include that witness's key" in exceptions("hidden")
     sql(stores(north)[0], "DELETE FROM checkpoints")
-    assert "The partners did not cosign now" in exceptions("gone")
+    assert "The partners did not cosign for this report" in exceptions("gone")

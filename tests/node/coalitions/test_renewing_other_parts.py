@@ -28,7 +28,7 @@ def test_an_offer_is_renewed_with_its_options_unless_it_was_withdrawn(monkeypatc
         assert (due(north), due(south)) == ({("offer", "visits")}, set())
         north.comity("renew", "visits", "--yes")
         assert due(north) == set()
-        assert "Questions about age are declined" in north.says("offer")
+        assert "Queries that use age are declined" in north.says("offer")
         assert institute.comity("pool", TOTAL.format("visits"), "--wait", 30)["rows"][0]["patients"] == 60
 
 
@@ -59,7 +59,8 @@ def test_a_carrier_is_warned_of_an_owners_agreement_and_goes_on_after_its_renewa
         clock.day = 80
         (warning,) = carrier.step("regional", "secret_pool").warnings
         assert warning.startswith(
-            f"at {owner.name} in north, the agreement that data go to another coalition"
+            f"This step depends on a renewal at {owner.name} in north:"
+            " the agreement to move data to another coalition"
         )
         owner.comity("renew", "all", "--yes")
         eventually(lambda: len(carrier.reader("north").transitions()) == 2)

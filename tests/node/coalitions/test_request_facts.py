@@ -94,15 +94,19 @@ def see_a_result_wait(north: Member, version: str) -> None:
 
     # Without declared columns, too, the facts name the columns that either coalition withholds.
     ask(north, OutputForm("released", reversible=True), run="bare")
-    assert "leave out <name> and <sex>." in facts(north, "study", "bare")["Withheld or replaced"]
+    assert "drop <name> and <sex>." in facts(north, "study", "bare")["Withheld or masked"]
     officer(north, "study")(waits := newest(north, "study", "bare"))
     newer = north.work(north.bridge.step(waits, 20.0))["released"].actuation
     north.bridge.releasable(ReleaseForm(newer, "*", copying=True))
     for result in (version, newer):
         shown = in_words(north.reader("study").result(result)["facts"])
-        assert "had to leave out <name> and <sex>." in shown["Withheld or replaced"]
-        assert shown["Who gets it"].startswith(f"Every other member (now {INSTITUTE}) gets a copy after")
-        assert shown["Result"].endswith("A newer version waits: version 2.") == (result == version)
+        assert "was required to drop <name> and <sex>." in shown["Withheld or masked"]
+        assert shown["Recipients"].startswith(
+            f"Every other member (currently {INSTITUTE}) will receive a copy after"
+        )
+        assert shown["Result"].endswith("Version 2 is newer and is also awaiting approval.") == (
+            result == version
+        )
 
 
 def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
@@ -115,26 +119,28 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     # Letters are no table, so the records of the input have to tell.
     ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
     said = facts(north, "home", "letters")
-    assert said["Who asks"] == f"The automated pipeline <automation/dagster> of {NORTH}."
+    assert said["Requester"] == f"The automated pipeline <automation/dagster> of {NORTH}."
     assert said["Data read"].startswith(patients)
-    assert "<personal> columns that it may have: <name>." in said["Data written"]
-    assert said["Withheld or replaced"] == "Nothing would be withheld or replaced."
-    assert "No record names the recipients." in said["Who gets it"]
-    assert "get a copy" not in said["Who gets it"]
-    assert said["Since the last approval"].startswith("This is the first")
+    assert "<personal> columns that may be present: <name>." in said["Data written"]
+    assert said["Withheld or masked"] == "Nothing would be withheld or masked."
+    assert "Its recipients are not recorded." in said["Recipients"]
+    assert "receive a copy" not in said["Recipients"]
+    assert said["Changes since the last approval"].startswith(
+        "Your node has no record of an earlier valid approval"
+    )
     letters = newest(north, "home", "letters")
     assert '"patients": "personal" data' in north.says("intent", "show", letters)
 
     officer(north, "home")(letters)
     ask(north, OutputForm("letters", columns=["name"], external_effect=True), run="again", sources=code("bb"))
-    changed = facts(north, "home", "again")["Since the last approval"]
+    changed = facts(north, "home", "again")["Changes since the last approval"]
     for line in (
         "changed in <wording.py>.",
-        "New: it asks for the columns <name>.",
-        "The purpose was <care>.",
+        "The request now requests the columns <name>.",
+        "The purpose was previously <care>.",
     ):
         assert line in changed
-    assert changed.endswith("Unchanged: output names, inputs, requester and coalition's rules.")
+    assert changed.endswith("Unchanged: output names, inputs, requester, and coalition rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
     released = OutputForm("released", columns=["name", "id", "days", "sex"], reversible=True)
@@ -144,16 +150,19 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
         assert said["Data read"].startswith(patients if member is north else "Data whose name")
         assert "<personal> data" in said["Data read"]
         kept, gone = ("", " and <sex>") if member is north else (" and <sex>", "")
-        assert said["Data written"].endswith(f"<id> (replaced). Columns without a class: <days>{kept}.")
-        assert f"would have to leave out <name>{gone}." in said["Withheld or replaced"]
-        assert "would have to replace id by a pseudonym" in said["Withheld or replaced"]
-        assert f"let {INSTITUTE} get a copy, with a separate approval of each version" in said["Who gets it"]
+        assert said["Data written"].endswith(f"<id> (masked). Unclassified columns: <days>{kept}.")
+        assert f"would have to drop <name>{gone}." in said["Withheld or masked"]
+        assert "would have to replace id with a purpose-specific pseudonym" in said["Withheld or masked"]
+        assert (
+            f"allow {INSTITUTE} to receive a copy, subject to separate approval of each version"
+            in said["Recipients"]
+        )
 
     # A partner's people find a request whose code they have to review.
     ask(north, OutputForm("pooled"), run="review", sources=code("aa"))
     said = facts(institute, "study", "review")
-    assert "knows no review" in said["Code"]
-    assert "The rules let no other member get a copy." in said["Who gets it"]
+    assert "no record of a valid review" in said["Code"]
+    assert "The rules do not allow any other member to receive a copy." in said["Recipients"]
     assert "comity code review" in institute.says("waiting")
 
     # A result waits, too.
@@ -165,5 +174,5 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     ask(north, *wide, OutputForm("wide_last", columns=["days", "name", "email"]), run="wide")
     said = facts(north, "home", "wide")
     assert "<personal> columns: <name>." in said["Data written"]
-    assert "no class, but their names look personal: <email>." in said["Data written"]
+    assert "unclassified, but their names suggest personal data: <email>." in said["Data written"]
     assert max(map(len, said.values())) < 400

@@ -77,7 +77,7 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     released = [OutputForm("released", columns=["id"])]
     said = restore(here, north, backup(north))
     assert said["lists"] == [f"{NORTH}/withdrawals"]
-    assert "rules of home" in said["undone"][1]
+    assert "home is using the rules from epoch" in said["undone"][1]
     assert "Earlier code reviews" in said["undone"][1]
     assert f"{NORTH}/withdrawals" in warned(north)
     waits(lambda: north.step(released))
@@ -130,12 +130,12 @@ def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) ->
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
     north.comity("observe", "start", "withdrawals")
-    see_all_wait("run `comity audit-mode end withdrawals`, and materialize withdrawals again")
+    see_all_wait("To fix this, run `comity audit-mode end withdrawals`, then materialize withdrawals again.")
     north.comity("observe", "start", "*/**")
     assert north.step(released).outcome == "ungoverned"
     north.comity("observe", "end", "*/**")
     here.restart(north)
-    see_all_wait("materialize withdrawals again")
+    see_all_wait("To fix this, materialize withdrawals again.")
     north.make("beds")
     north.make("withdrawals")
     north.comity("observe", "start", "beds")
@@ -161,7 +161,7 @@ def test_a_table_from_after_the_backup_is_to_be_made_again(here: Studies) -> Non
     restore(here, north, file)
     intent = north.step("letters", "secret_patients").intent
     form = ReadForm(intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar)
-    assert "materialize the asset again" in north.bridge.read(form).causes[0].message
+    assert "Materialize the asset again" in north.bridge.read(form).causes[0].message
     north.make("secret_patients")
     assert north.read("secret_patients").admitted
     report = here.place / "report"
@@ -200,20 +200,20 @@ def test_credentials_wait_and_what_a_partner_knows_holds_at_home(here: Studies) 
         assert "comity node restore --confirm" in north.says(*words, status=None)
     waits(lambda: north.step("beds", credential=working.credential))
     assert working.call("assets")["code"] == "restore_unconfirmed"
-    assert "waits for node restore --confirm" in north.says("agent", "list")
+    assert "waiting for node restore --confirm" in north.says("agent", "list")
     renewed.issue(*approves, "--coalition", "home").approve(intent)
     assert north.bridge.step(intent, wait_s=10.0).outcome == "execute"
 
     north.comity("node", "restore", "--confirm")
     assert working.call("assets")["outcome"] != "error"
-    assert "waits for" not in north.says("agent", "list")
+    assert "waiting for" not in north.says("agent", "list")
     intent = north.step("letters", run="second", configuration="0" * 64, wait_s=0.0).intent
     stolen.approve(intent)
     assert north.bridge.step(intent, wait_s=10.0).outcome == "execute"
     # The partner comes back after the confirmation.
     here.start(institute)
     eventually(lambda: (states(north, stolen), states(north, suspended)) == ({"revoked"}, {"suspended"}))
-    with pytest.raises(NodeError, match="speaks against"):
+    with pytest.raises(NodeError, match="invalidates the permit"):
         north.work(north.bridge.step(intent))
     assert suspended.call("assets")["code"] == "agent_suspended"
     eventually(lambda: "failed" in {record.header.outcome for record in north.records("home", "observation")})

@@ -42,10 +42,10 @@ def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(here: 
     (intent,) = one.calls()[0]["intents"]
     shown, file = north.comity("intent", "show", intent), here.place / "statement.json"
     told = north.says("code", "show", intent)
-    assert "a review covers only this SQL" in told
-    assert "No table is changed" in told
+    assert "A review covers only this SQL" in told
+    assert "No tables are modified" in told
     file.write_text(json.dumps({"statement": shown["statement"] | {"text": "FROM notes"}}))
-    assert "nothing was signed" in review(ann, intent, "--file", file, status=2)["error"]["message"]
+    assert "Nothing was signed" in review(ann, intent, "--file", file, status=2)["error"]["message"]
     file.write_text(json.dumps(shown))
     review(ann, intent, "--file", file)
     assert cells(one.call("wait", request=said["request"])["rows"]) == [("a",)]
@@ -84,7 +84,7 @@ def test_a_reviewed_command_runs_until_a_word_or_a_line_changes(here: Studies) -
     script.write_text(f"{script.read_text()}true\n")
     assert outcome() == "defer"
     assert "CREDENTIAL --file INTENT_FILE --command 'THE COMMAND'" in north.says("waiting")
-    assert f"does not name {bench.work}" in bench.run("--wait", 1, command=("sh", bench.work)).errors
+    assert f"does not list {bench.work}" in bench.run("--wait", 1, command=("sh", bench.work)).errors
 
 
 DEFINITIONS = """

@@ -127,7 +127,7 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: Studies) -> None:
             (credential,) = (each for each in institute.reader().credentials() if each["member"] == INSTITUTE)
             asked = institute.step("pooled", wait_s=0.0).intent
             eventually(lambda intent=asked: institute.bridge.step(intent).votes[NORTH] == "store_set_back")
-            assert "its disk was set back" in institute.says("why", asked, status=None)
+            assert "its disk was reverted" in institute.says("why", asked, status=None)
             institute.comity("credential", "revoke", credential["credential"])
             eventually(lambda: north.records("study", "revocation"))
             card = north.home / "card.toml"
@@ -137,7 +137,7 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: Studies) -> None:
     assert (here.place / "report/report.html").exists()
     assert signed(north) == before
 
-    assert "counts as a restore" in comity(*command, status=0).output
+    assert "is treated as a restore" in comity(*command, status=0).output
     assert not north.comity("key", "renew")["set_back"]
     here.restart(north)
     here.until_all(north, "study")

@@ -119,7 +119,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
         store.execute("DELETE FROM records WHERE kind = 'start'")
     monkeypatch.setattr("comity.node.maintenance.coalition_store_repair.NEWEST_MAX", 0)
     here.start(north)
-    with pytest.raises(NodeError, match="no such start"):
+    with pytest.raises(NodeError, match="no start record"):
         north.bridge.discard(DiscardForm(intent, begun, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 

@@ -44,7 +44,7 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough
         page.locator("#coalition option", has_text="study (1 waiting)").wait_for(state="attached")
         # A link to a request leads to its coalition.
         look_at(page, waits.intent)
-        assert "internal data, by the requester's own word" in page.locator("main").text_content()
+        assert "internal data (according to the requester" in page.locator("main").text_content()
         # Commands name the coalition that is shown, and a credential in another coalition is found.
         go(page, "Your key")
         import_key(page, key)
@@ -60,7 +60,7 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough
         tabs = [page.context.new_page() for _ in range(12 if thorough else 2)]
         for tab in tabs[::2]:
             tab.goto(f"http://{address}/")
-            tab.locator("h1", has_text="Request to make released").wait_for()
+            tab.locator("h1", has_text="Request to create released").wait_for()
         letters = north.step("letters", "secret_patients", wait_s=0.3)
         for tab in tabs[1::2]:
             tab.goto(f"http://{address}/#/intent/{letters.intent}")

@@ -257,10 +257,10 @@ def test_a_tainted_version_that_goes_out_of_date_is_not_called_valid(here: Studi
     record(north, "wards")
     record(north, "counts", "cohort", "wards")
     north.comity("verification", "publish", "wards", "--failed", "--check", "bad", status=None)
-    eventually(lambda: "stays valid" in north.says("why", "counts", status=None))
+    eventually(lambda: "remains valid" in north.says("why", "counts", status=None))
     record(north, "people", people="ab")
     eventually(lambda: why_not(north, "counts") == ["out_of_date"])
     first, _, rest = north.says("why", "counts", status=None).partition("\n")
     assert ("out of date" in first, "tainted" in first) == (True, False), first
-    assert ("is out of date (reported" in rest, "stays valid" in rest) == (True, False), rest
+    assert ("is out of date (reported" in rest, "remains valid" in rest) == (True, False), rest
     assert north.says("verification", "list", "counts").count("ancestor_failed out_of_date") == 1

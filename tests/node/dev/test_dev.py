@@ -229,7 +229,7 @@ def test_somebody_on_a_terminal_is_asked_before_real_data_are_replaced(place: Pa
         os.close(person)
         os.close(terminal)
     assert "sold: stored by its function" in output, errors
-    assert (process.returncode, "Go on?" in output) == (1, True)
+    assert (process.returncode, "Continue?" in output) == (1, True)
     assert not real.exists()
     assert list(place.glob("comity-dev-*")) == []
 
@@ -321,22 +321,22 @@ def wrong(*words: object) -> str:
 
 
 def test_a_path_that_is_none(place: Path) -> None:
-    assert "no such file or folder" in wrong("--dagster", place / "nowhere")
-    assert "no such file or folder" in wrong("--dagster", place / "nowhere.py")
+    assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere")
+    assert "is not an existing file or directory" in wrong("--dagster", place / "nowhere.py")
     (place / "notes.txt").write_text("")
     assert "not a Python file" in wrong("--dagster", place / "notes.txt")
     assert "no definitions.py" in wrong("--dagster", place)
     (place / "pyproject.toml").write_text("[tool.dagster]\nmodule_name = 'no module'\n")
-    said = "pyproject.toml:2: tool.dagster.module_name: 'no module' is not the name of a module"
+    said = "pyproject.toml:2: tool.dagster.module_name: 'no module' is not a valid module name"
     assert said in wrong("--dagster", place)
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--once", "nightly"), "name it with --dagster"),
-        (("--dagster", "a_module", "--once", "nightly", "--materialize", "*"), "not both"),
-        (("--dagster", "a_module", "--partition", "2026-01-01"), "goes with"),
+        (("--once", "nightly"), "Specify one with --dagster"),
+        (("--dagster", "a_module", "--once", "nightly", "--materialize", "*"), "cannot be used together"),
+        (("--dagster", "a_module", "--partition", "2026-01-01"), "--partition requires"),
     ],
 )
 def test_options_that_do_not_go_together(words: tuple[str, ...], said: str) -> None:
@@ -346,7 +346,7 @@ def test_options_that_do_not_go_together(words: tuple[str, ...], said: str) -> N
 def test_a_folder_that_cannot_be_used(place: Path) -> None:
     (place / "letter.txt").write_text("dear")
     assert "not empty" in wrong("--keep", place)
-    assert "is not a folder" in wrong("--keep", place / "letter.txt")
+    assert "is not a directory" in wrong("--keep", place / "letter.txt")
     assert [each.name for each in place.iterdir()] == ["letter.txt"]
     assert "too long" in wrong("--keep", place / ("x" * SOCKET_BYTES_MAX))
 
@@ -386,9 +386,9 @@ def test_real_data_in_danger_are_named(capsys: pytest.CaptureFixture[str]) -> No
 def test_help_teaches() -> None:
     said = " ".join(comity("dev", "--help").output.replace("│", " ").split())
     for words in (
-        "throw-away",
+        "disposable",
         "preview/dev",
-        "none is protected",
+        "not protected from each other",
         "--materialize",
         "comity node init",
         "govern(defs)",

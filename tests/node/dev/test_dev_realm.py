@@ -90,7 +90,7 @@ async def test_production_reads_nothing_that_was_made_in_dev(
         await make_hello(folder)
         assert (await submit(second, step("wanted", HELLO, purpose="dev"))).outcome == "execute"
         for house in (first, second):
-            with pytest.raises(NotPermittedError, match="no record of how"):
+            with pytest.raises(NotPermittedError, match="no materialization record"):
                 await in_production(house, HELLO)
         with pytest.raises(NotPermittedError, match="only in a preview"):
             await submit(first, step("wanted", HELLO, purpose="dev"))

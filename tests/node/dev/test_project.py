@@ -29,7 +29,7 @@ load_from:
 @pytest.mark.parametrize("text", ["load_from: 3", "- a", "load_from:\n  - [python_file]", "{"])
 def test_a_workspace_that_is_none_is_named(tmp_path: Path, text: str) -> None:
     (tmp_path / "workspace.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=r"workspace\.yaml does not list code locations"):
+    with pytest.raises(ConfigError, match=r"workspace\.yaml is not a valid Dagster workspace file"):
         list(find_projects(tmp_path))
 
 

@@ -26,6 +26,7 @@ from comity.protocol.writing.toml_document import parse_toml
 
 MEMBER, NODE = "clinic-north.example", "spiffe://clinic-north.example/node/n1"
 SOUTH, BOARD = "spiffe://clinic-south.example/node/n1", "spiffe://board.example/node/n1"
+DOMAIN = "the organization's domain in lowercase, such as `clinic-north.example`"
 LEAST = f'member = "{MEMBER}"\nnode = "{NODE}"\n'
 KEY = "witness.example+881f36b1+BAepqxMwien3SEHIArRmH7tNiJJrz16JBaTRF6VJv7Do"
 NAMED = f'[[witness.outside]]\nkey = "{KEY}"\nurl = "https://witness.example"\n'
@@ -165,83 +166,104 @@ def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
     ("text", "message"),
     [
         ('membre = "a"', "my.toml:1: membre: unknown key; did you mean member?"),
-        (f'{LEAST}\nxyz = "a"', "my.toml:4: xyz: unknown key; there are member, node, listen"),
+        (f'{LEAST}\nxyz = "a"', "my.toml:4: xyz: unknown key; valid choices: member, node, listen"),
         (f"{LEAST}[wait]\n# none\nmax = 3", "my.toml:5: wait.max: unknown key; did you mean max_s?"),
         (f"{LEAST}wait = {{ max = 3 }}", "my.toml:3: wait.max: unknown key"),
-        (f"{LEAST}wait = 3", "my.toml:3: wait: not a table"),
-        (f'node = "{NODE}"', "my.toml: member: missing; it is the organization's domain"),
-        (f'member = "{MEMBER}"', "my.toml: node: missing; it is a SPIFFE id"),
-        ("member = 3", "my.toml:1: member: 3 is not the organization's domain"),
-        ('member = "Clinic"', "my.toml:1: member: 'Clinic' is not the organization's domain in lower case"),
+        (f"{LEAST}wait = 3", "my.toml:3: wait: expected a table"),
+        (f'node = "{NODE}"', "my.toml: member: required key is missing; expected the organization's domain"),
+        (f'member = "{MEMBER}"', "my.toml: node: required key is missing; expected a SPIFFE ID"),
+        ("member = 3", f"my.toml:1: member: expected {DOMAIN}, got 3"),
+        ('member = "Clinic"', f"my.toml:1: member: expected {DOMAIN}, got 'Clinic'"),
         (
             f'\n# member\nmember = "{MEMBER}"\nnode = "spiffe://clinic-south.example/node/n1"',
-            f"my.toml:4: node: not under the organization {MEMBER}",
+            f"my.toml:4: node: the node ID must be in the domain {MEMBER}",
         ),
-        (f'{LEAST}security = "plaintext"', 'my.toml:3: security: \'plaintext\' is not "noise" or "tls"'),
-        (f'{LEAST}log_level = "trace"', 'my.toml:3: log_level: \'trace\' is not "debug", "info"'),
-        (f'{LEAST}store = ""', "my.toml:3: store: it is empty, or too long; it is the path"),
+        (
+            f'{LEAST}security = "plaintext"',
+            'my.toml:3: security: expected "noise" or "tls", got \'plaintext\'',
+        ),
+        (f'{LEAST}log_level = "trace"', 'my.toml:3: log_level: expected "debug", "info"'),
+        (f'{LEAST}store = ""', "my.toml:3: store: the path is empty, too long, or contains a null"),
         (f'{LEAST}store = "a\\u0000b"', "my.toml:3: store:"),
-        (f"{LEAST}store = 3", "my.toml:3: store: 3 is not the path"),
+        (f"{LEAST}store = 3", "my.toml:3: store: expected a file path"),
         (
             f'{LEAST}purpose = "Survival Study"',
-            "my.toml:3: purpose: 'Survival Study' is not a name of lower-case",
+            "my.toml:3: purpose: expected a purpose name",
         ),
-        (f'{LEAST}automation = "abcd"', "my.toml:3: automation: not 64 hex digits"),
-        (f'{LEAST}listen = "4001"', "my.toml:3: listen: '4001' is not an address: host:port, or /ip4"),
-        (f"{LEAST}listen = 4001", "my.toml:3: listen: 4001 is not host:port"),
+        (
+            f'{LEAST}automation = "abcd"',
+            "my.toml:3: automation: expected a credential ID (64 lowercase hex digits)",
+        ),
+        (
+            f'{LEAST}listen = "4001"',
+            "my.toml:3: listen: '4001' is not a valid address; expected HOST:PORT or /ip4",
+        ),
+        (f"{LEAST}listen = 4001", "my.toml:3: listen: expected HOST:PORT"),
         (
             f"{LEAST}[wait]\ndefault_s = 601",
-            "my.toml:4: wait.default_s: 601 is not an integer from 0 to 600",
+            "my.toml:4: wait.default_s: expected an integer from 0 to 600, got 601",
         ),
-        (f"{LEAST}[wait]\nmax_s = -1", "my.toml:4: wait.max_s: -1 is not an integer"),
-        (f"{LEAST}[wait]\nmax_s = 1.5", "my.toml:4: wait.max_s: 1.5 is not an integer"),
-        (f'{LEAST}[peers]\n"{SOUTH}" = []', f"my.toml:4: peers.{SOUTH}: 0 addresses; it is a list of 1 to 8"),
+        (f"{LEAST}[wait]\nmax_s = -1", "my.toml:4: wait.max_s: expected an integer from 0 to 600, got -1"),
+        (f"{LEAST}[wait]\nmax_s = 1.5", "my.toml:4: wait.max_s: expected an integer from 0 to 600, got 1.5"),
+        (
+            f'{LEAST}[peers]\n"{SOUTH}" = []',
+            f"my.toml:4: peers.{SOUTH}: the list of addresses is empty; expected a list of 1 to 8",
+        ),
         (
             f'{LEAST}[peers]\n"{SOUTH}" = ["h:0"]',
-            f"my.toml:4: peers.{SOUTH}: 'h:0': port 0 cannot be dialled",
+            f"my.toml:4: peers.{SOUTH}: 'h:0': can't connect to port 0",
         ),
-        (f'{LEAST}[peers]\n"{SOUTH}" = "h:1"', f"my.toml:4: peers.{SOUTH}: 'h:1' is not a list"),
+        (f'{LEAST}[peers]\n"{SOUTH}" = "h:1"', f"my.toml:4: peers.{SOUTH}: expected a list"),
         (f'{LEAST}[peers]\n"{SOUTH}" = ["h:1"]\n\nsouth = ["h:1"]', "my.toml:6: peers.south:"),
-        (f"{LEAST}peers = 1", "my.toml:3: peers: not a table"),
+        (f"{LEAST}peers = 1", "my.toml:3: peers: expected a table"),
         (
             f'{LEAST}[page]\nlisten = "127.0.0.1:1"\naddress = "http://comity.clinic-north.example"',
-            "my.toml:5: page.address: 'http://comity.clinic-north.example': browsers sign nothing on a page without",
+            "my.toml:5: page.address: 'http://comity.clinic-north.example': the web UI must use https",
         ),
         (
             f'{LEAST}[page]\nlisten = "127.0.0.1:1"\naddress = "https://clinic-north.example/comity"',
-            "my.toml:5: page.address: 'https://clinic-north.example/comity': the page has a host name of its own",
+            "my.toml:5: page.address: 'https://clinic-north.example/comity': the web UI needs its own hostname",
         ),
         (
             f'{LEAST}[page]\nlisten = "127.0.0.1:1"\naddress = "comity.clinic-north.example"',
-            "my.toml:5: page.address: 'comity.clinic-north.example' is not an address that begins with https://",
+            "my.toml:5: page.address: 'comity.clinic-north.example' is not a valid https:// URL",
         ),
         (
             f'{LEAST}[page]\naddress = "https://comity.clinic-north.example"',
-            "my.toml:4: page.address: the proxy needs a port to ask: add listen = ",
+            "my.toml:4: page.address: the reverse proxy needs a local port to forward requests to. Add listen = ",
         ),
-        (f'{LEAST}[witness]\npartners = "yes"', "my.toml:4: witness.partners: 'yes' is not true or false"),
+        (
+            f'{LEAST}[witness]\npartners = "yes"',
+            "my.toml:4: witness.partners: expected true or false, got 'yes'",
+        ),
         (
             f"{LEAST}[witness]\noutside = 1",
-            "my.toml:4: witness.outside: not tables; each begins with [[witness.outside]]",
+            "my.toml:4: witness.outside: expected an array of tables, each starting with [[witness.outside]]",
         ),
-        (f'{LEAST}[witness]\noutside = ["{KEY}"]', "my.toml:4: witness.outside[0]: not a table"),
+        (f'{LEAST}[witness]\noutside = ["{KEY}"]', "my.toml:4: witness.outside[0]: expected a table"),
         (
             f'{LEAST}[witness]\noutside = [{{ key = "{KEY}" }}]',
-            "my.toml:4: witness.outside[0].url: missing; it is https://",
+            "my.toml:4: witness.outside[0].url: required key is missing; expected https://",
         ),
         (
             f"{LEAST}{NAMED}moniter = 1",
             "my.toml:6: witness.outside[0].moniter: unknown key; did you mean monitor?",
         ),
-        (LEAST + NAMED + NAMED.replace(KEY, "w"), "my.toml:7: witness.outside[1].key: not the verifier key"),
-        (LEAST + NAMED.replace(KEY, f"a{KEY}"), "my.toml:4: witness.outside[0].key: not the verifier key"),
+        (
+            LEAST + NAMED + NAMED.replace(KEY, "w"),
+            "my.toml:7: witness.outside[1].key: expected the witness's verifier key",
+        ),
+        (
+            LEAST + NAMED.replace(KEY, f"a{KEY}"),
+            "my.toml:4: witness.outside[0].key: expected the witness's verifier key",
+        ),
         (
             LEAST + NAMED + NAMED,
-            "my.toml:3: witness.outside: name at most 16 witnesses, and each of them once",
+            "my.toml:3: witness.outside: list at most 16 witnesses, with no duplicates",
         ),
-        ("member = ", "my.toml:1: member: not TOML: Invalid value"),
-        (f"{LEAST}{LEAST}", "my.toml:3: member: it stands in this file already, and may stand once"),
-        ("#" * 70_000, "my.toml: longer than 65536 bytes"),
+        ("member = ", "my.toml:1: member: invalid TOML: Invalid value"),
+        (f"{LEAST}{LEAST}", "my.toml:3: member: defined more than once in this file"),
+        ("#" * 70_000, "my.toml: the file is larger than 65536 bytes"),
     ],
 )
 def test_a_mistake_is_named_with_file_line_and_key(text: str, message: str) -> None:
@@ -251,7 +273,7 @@ def test_a_mistake_is_named_with_file_line_and_key(text: str, message: str) -> N
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"node.toml: cannot be read: No such file"):
+    with pytest.raises(ConfigError, match=r"node.toml could not be read: No such file"):
         read_config(tmp_path / "node.toml")
 
 

@@ -54,19 +54,19 @@ def test_a_token_signs_with_the_pin_of_a_file(
 def test_a_token_that_cannot_sign_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     address = token(tmp_path, monkeypatch)
     made = ("node", "init", "--member", "north.example", tmp_path / "home", "--organization-key")
-    assert "no such token" in comity(*made, address.replace("=comity", "=other"), status=3).errors
+    assert "no matching token" in comity(*made, address.replace("=comity", "=other"), status=3).errors
     assert "does not exist" in comity(*made, f"{address}.1", status=2).errors
     monkeypatch.delenv("COMITY_PIN")
-    assert "needs its PIN" in comity(*made, address, status=2).errors
+    assert "requires a PIN" in comity(*made, address, status=2).errors
     assert not (tmp_path / "home").exists()
     monkeypatch.setenv("COMITY_PIN", "guessed")
     device = Device(address)
-    with pytest.raises(ConfigError, match="the PIN is wrong") as first:
+    with pytest.raises(ConfigError, match="incorrect PIN") as first:
         device.sign(MESSAGE)
     assert "guessed" not in str(first.value)
     # The token is not asked again: it would now be missed.
     shutil.rmtree(tmp_path / "tokens")
-    with pytest.raises(ConfigError, match="the PIN is wrong"):
+    with pytest.raises(ConfigError, match="incorrect PIN"):
         device.sign(MESSAGE)
 
 
@@ -118,7 +118,7 @@ def test_a_signature_by_another_key_is_refused(tmp_path: Path) -> None:
     own, other = (make_key_service(tmp_path / name) for name in ("own", "other"))
     (tmp_path / "shown.json").write_text(comity("key", "show", other.address, "--json").output)
     assert load_public(tmp_path / "shown.json") == load_public(other.place / "public.pem")
-    with pytest.raises(ConfigError, match="not a signature by the key"):
+    with pytest.raises(ConfigError, match="not a valid signature by key"):
         Device("command:sh own/sign?public-key=shown.json", tmp_path).sign(MESSAGE)
     assert own.calls == 1
 
@@ -138,11 +138,11 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
     monkeypatch.setattr("comity.node.home.signing_devices.SLOW_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
-        with pytest.raises(DeviceError, match="no answer within 1 s"):
+        with pytest.raises(DeviceError, match="timed out after 1 second"):
             Device(service.address).sign(MESSAGE)
         os.set_blocking(held.fileno(), True)
         assert held.read() == b""
-    assert capsys.readouterr().err == "comity: waiting for command:sh, for at most 1 s\n"
+    assert capsys.readouterr().err == "comity: waiting up to 1 seconds for command:sh\n"
 
 
 def test_an_address_that_the_node_has_written_is_not_run(
@@ -154,7 +154,7 @@ def test_an_address_that_the_node_has_written_is_not_run(
     (entry,) = json.loads(home.devices.read_text())
     for change in ({"address": f"command:touch {tmp_path / 'ran'}?public-key=p"}, {"folder": str(home.path)}):
         home.devices.write_text(json.dumps([entry | change]))
-        with pytest.raises(ConfigError, match="you have not confirmed this address"):
+        with pytest.raises(ConfigError, match="you haven't confirmed the address"):
             hand_of(home).organization(None, None).signer.sign(MESSAGE)
     assert not (tmp_path / "ran").exists()
     # A service's user often has the node directory as its own, where the node could write a confirmation.

@@ -94,14 +94,14 @@ def test_a_home_too_deep_for_its_socket_is_refused_before_it_is_made(tmp_path: P
     longest = Home(tmp_path / ("x" * length))
     longest.create()
     assert len(str(longest.socket)) == SOCKET_BYTES_MAX
-    with pytest.raises(ConfigError, match="choose a shorter path"):
+    with pytest.raises(ConfigError, match="Choose a shorter path"):
         Home(tmp_path / ("x" * (length + 1))).create()
     assert [path.name for path in tmp_path.iterdir()] == [longest.path.name]
 
 
 def test_a_home_that_cannot_be_made_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="cannot be made"):
+    with pytest.raises(ConfigError, match="could not be created"):
         Home(tmp_path / "file" / "home").create()
 
 

@@ -85,7 +85,7 @@ def test_a_key_in_the_clear_that_others_reach_is_refused(path: Path, mode: int) 
 
 def test_no_key_is_ever_overwritten(path: Path) -> None:
     first = create_key(path)
-    with pytest.raises(ConfigError, match="a key is never overwritten"):
+    with pytest.raises(ConfigError, match="never overwrites a key"):
         create_key(path)
     assert load_key(path).key_id == first.key_id
 
@@ -150,7 +150,7 @@ def test_a_stolen_secret_is_in_no_message(path: Path) -> None:
 def test_a_companion_of_another_key_is_told(path: Path) -> None:
     create_key(path)
     write_companion(path, SigningKey.from_seed(SEED).public)
-    with pytest.raises(ConfigError, match=r"node.pub.json: this is not the public key of node.pem"):
+    with pytest.raises(ConfigError, match=r"node.pub.json doesn't match the private key node.pem"):
         load_key(path)
     companion(path).unlink()
     load_key(path)
@@ -159,13 +159,13 @@ def test_a_companion_of_another_key_is_told(path: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"key_id": "00" * 32}, "`key_id` does not belong"),
+        ({"key_id": "00" * 32}, "`key_id` doesn't match"),
         ({"public": "01" + "00" * 31}, "prime-order"),
         ({"public": "00" * 31}, "32 bytes"),
-        ({"public": "zz"}, "not a public key file"),
-        ({"public": 7}, "not a public key file"),
-        ({"suite": "rsa"}, "not known here"),
-        ({"suite": None}, "not a public key file"),
+        ({"public": "zz"}, "not a valid public key file"),
+        ({"public": 7}, "not a valid public key file"),
+        ({"suite": "rsa"}, "[Uu]nsupported"),
+        ({"suite": None}, "not a valid public key file"),
     ],
 )
 def test_a_companion_that_is_wrong_is_told(path: Path, change: dict[str, object], problem: str) -> None:
@@ -179,5 +179,5 @@ def test_a_companion_that_is_wrong_is_told(path: Path, change: dict[str, object]
 @pytest.mark.parametrize("text", ["", "[]", "{}", "null", "[" * 10_000])
 def test_a_companion_that_is_none_is_told(path: Path, text: str) -> None:
     path.write_text(text)
-    with pytest.raises(ConfigError, match="not a public key file"):
+    with pytest.raises(ConfigError, match="not a valid public key file"):
         load_public(path)

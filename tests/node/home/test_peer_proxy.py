@@ -94,29 +94,29 @@ async def test_a_node_and_a_guest_outlast_a_proxy_that_cuts_idle_connections(
 
 async def test_a_refusal_of_the_proxy_is_explained(north: Site, tmp_path: Path) -> None:
     with tinyproxy(tmp_path, connect_ports=[port_of(north)]) as port:
-        with pytest.raises(ProxyError, match=r"answers 403 when asked for 127.0.0.1:1: its rules forbid"):
+        with pytest.raises(ProxyError, match=r"status 403 when connecting to 127.0.0.1:1: the proxy blocks"):
             await set_to(tmp_path, port)("127.0.0.1", 1)
-        with pytest.raises(ProxyError, match=r"answers 407 .* the user and the password"):
+        with pytest.raises(ProxyError, match=r"status 407 .* username and password"):
             await connector(tmp_path, replace(CONFIG, proxy=f"http://127.0.0.1:{port}"))(
                 "127.0.0.1", port_of(north)
             )
-        with pytest.raises(VisitError, match=r"answers 40[17] .* the user and the password"):
+        with pytest.raises(VisitError, match=r"status 40[17] .* username and password"):
             async with visit(SEED, north.key, north.peer.addresses, proxy=set_to(tmp_path, port, "wrong")):
                 pass
-    with pytest.raises(ProxyError, match="cannot be reached"):
+    with pytest.raises(ProxyError, match="is unreachable"):
         await set_to(tmp_path, port)("127.0.0.1", 1)
 
 
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (b"", "gives no answer in 0.2 s"),
-        (b"HTTP/1.1 200 OK\r\n\r\n<html>", "no node answers in the tunnel"),
-        (b"SSH-2.0-other\r\n", "does not answer in HTTP"),
-        (b"HTTP/1.1 200 OK\r\n" + b"a" * 1_000, "does not answer in HTTP"),
+        (b"", "did not respond within 0.2 s"),
+        (b"HTTP/1.1 200 OK\r\n\r\n<html>", "no node responded through the tunnel"),
+        (b"SSH-2.0-other\r\n", "did not send an HTTP response"),
+        (b"HTTP/1.1 200 OK\r\n" + b"a" * 1_000, "did not send an HTTP response"),
         (
             f"HTTP/1.1 502 {PASSWORD}\x1b[2J\r\n\r\n".encode(),
-            "answers 502 when asked for \\[::1\\]:1: it opens no",
+            "status 502 when connecting to \\[::1\\]:1: the proxy could not open",
         ),
     ],
     ids=["silent", "inspecting", "garbage", "endless", "echo"],
@@ -167,20 +167,22 @@ async def test_the_proxy_of_the_environment_serves_only_if_a_direct_connection_f
         await reach("dropped.example")
         assert running.asked == [(f"CONNECT {place} HTTP/1.1", "Basic dXNlcjpwQHNz") for place in places]
         monkeypatch.setenv("NO_PROXY", ".example")
-        with pytest.raises(VisitError, match="no connection can be opened"):
+        with pytest.raises(VisitError, match="could not connect"):
             await reach("far.example")
     monkeypatch.delenv("NO_PROXY")
     for malformed in (f"socks5://{USER}:{PASSWORD}@127.0.0.1:1", f"http://{USER}:12/{PASSWORD}@127.0.0.1:1"):
         monkeypatch.setenv("HTTPS_PROXY", malformed)
         await reach("near.example")
-        with pytest.raises(VisitError, match=r"HTTPS_PROXY has to name a proxy as http://HOST:PORT$"):
+        with pytest.raises(
+            VisitError, match=r"HTTPS_PROXY must be a proxy URL in the format http://HOST:PORT\.$"
+        ):
             await reach("far.example")
 
 
 def test_a_password_in_the_settings_is_refused_and_not_quoted(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(f'proxy = "http://{USER}:{PASSWORD}@127.0.0.1:3128"\n{format_config(CONFIG)}')
-    with pytest.raises(ConfigError, match="a password belongs in `proxy_password_file`") as caught:
+    with pytest.raises(ConfigError, match="put any password in `proxy_password_file`") as caught:
         read_config(file)
     assert PASSWORD not in str(caught.value)
 
@@ -200,9 +202,9 @@ async def test_status_and_doctor_name_a_wrong_password_and_a_new_one_needs_no_re
             write_config(second.config, config, replace=True)
             set_to(second.path, port, "not-this-one")
             house = await here.start(second, make_transport=libp2p_transport)
-            status = await house.until(lambda status: "the user and the password" in json.dumps(status))
+            status = await house.until(lambda status: "username and password" in json.dumps(status))
             findings = await trio.to_thread.run_sync(examine, second, SystemClock(), {})
-            assert "the user and the password" in repr(findings)
+            assert "username and password" in repr(findings)
             for secret in ("not-this-one", base64.b64encode(f"{USER}:not-this-one".encode()).decode()):
                 assert secret not in repr((status, findings))
             set_to(second.path, port)

@@ -30,7 +30,7 @@ def test_a_file_is_replaced_unless_it_may_not_be(tmp_path: Path) -> None:
     path = tmp_path / "f"
     write_file(path, b"old", replace=False)
     write_file(path, b"new")
-    with pytest.raises(ConfigError, match="f: cannot be written: File exists"):
+    with pytest.raises(ConfigError, match="f could not be written: File exists"):
         write_file(path, b"newest", replace=False)
     assert read_file(path, 3)[0] == b"new"
     assert [file.name for file in tmp_path.iterdir()] == ["f"]
@@ -38,13 +38,13 @@ def test_a_file_is_replaced_unless_it_may_not_be(tmp_path: Path) -> None:
 
 def test_reading_is_bounded_and_waits_for_nobody(tmp_path: Path) -> None:
     write_file(tmp_path / "f", b"xxx")
-    with pytest.raises(ConfigError, match="longer than 2 bytes"):
+    with pytest.raises(ConfigError, match="size limit of 2 bytes"):
         read_file(tmp_path / "f", 2)
     os.mkfifo(tmp_path / "pipe")
     for wrong in ("pipe", "."):
-        with pytest.raises(ConfigError, match=r"not a regular file|cannot be read"):
+        with pytest.raises(ConfigError, match=r"not a regular file|could not be read"):
             read_file(tmp_path / wrong, 2)
-    with pytest.raises(ConfigError, match="absent: cannot be read: No such file"):
+    with pytest.raises(ConfigError, match="absent could not be read: No such file"):
         read_file(tmp_path / "absent", 2)
 
 
@@ -95,5 +95,5 @@ def test_whenever_a_writer_dies_the_file_is_the_old_one_or_the_new_one(tmp_path:
 
 
 def test_a_file_with_a_name_that_no_disk_takes_is_an_error_in_words(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be written: File name too long"):
+    with pytest.raises(ConfigError, match="could not be written: File name too long"):
         write_file(tmp_path / ("x" * 300), b"x")

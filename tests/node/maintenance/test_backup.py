@@ -183,7 +183,7 @@ def test_a_backup_has_the_indexes_and_can_always_be_restored(
     restored(place / "b", place, home)
     assert [path.read_bytes() == data for path in (place / "new/subjects").iterdir()] == [True]
     monkeypatch.setattr(backups, "MANIFEST_BYTES_MAX", 100)
-    with pytest.raises(ConfigError, match="too many"):
+    with pytest.raises(ConfigError, match="Too many"):
         backups.write_backup(home, place / "b", force=True)
 
 
@@ -275,7 +275,7 @@ def test_no_backup_takes_the_place_of_a_pipe(made: tuple[Home, Path], place: Pat
     """As `/dev/stdout` is, where somebody sends it to another machine."""
     pipe = place / "pipe"
     os.mkfifo(pipe)
-    with pytest.raises(ConfigError, match="a pipe, not a file"):
+    with pytest.raises(ConfigError, match="pipe, or socket, not a regular file"):
         backups.write_backup(made[0], pipe, force=True)
     assert pipe.is_fifo()
 
@@ -286,11 +286,11 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: P
     shutil.copytree(made[0].path, home.path)
     write_config(home.config, replace(read_config(home.config), notify_secret_file="gone"), replace=True)
     said = comity("node", "backup", place / "b", "--home", home.path, status=2).errors
-    assert f"{home.path / 'gone'}: cannot be read: No such file" in said
+    assert f"{home.path / 'gone'} could not be read: No such file" in said
     assert not (place / "b").exists()
     new = prepared(place / "new")
     new.card.mkdir()
-    with pytest.raises(ConfigError, match=r"card\.toml: cannot be written"):
+    with pytest.raises(ConfigError, match=r"card\.toml could not be written"):
         backups.unpack_backup(made[1], new)
 
 

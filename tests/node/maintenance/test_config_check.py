@@ -67,51 +67,61 @@ def spoil(file: Path, old: str, new: str) -> int:
 SETTINGS = [
     # A key that is unknown, misspelt, of another unit, or there twice.
     ("log_level =", "loglevel =", "loglevel", "unknown key; did you mean log_level?"),
-    ("log_level =", "colour =", "colour", "unknown key; there are member, node, listen"),
+    ("log_level =", "colour =", "colour", "unknown key; valid choices: member, node, listen"),
     ("max_s = 600", "max_ms = 60000", "wait.max_ms", "unknown key; did you mean max_s?"),
     ("[wait]", "[waits]", "waits", "unknown key; did you mean wait?"),
-    ('security = "noise"', 'listen = "127.0.0.1:1"', "listen", "it stands in this file already"),
+    ('security = "noise"', 'listen = "127.0.0.1:1"', "listen", "defined more than once in this file"),
     # A value of another type or unit, or beyond its bound.
-    ('log_level = "info"', "log_level = 3", "log_level", '3 is not "debug", "info"'),
+    (
+        'log_level = "info"',
+        "log_level = 3",
+        "log_level",
+        'expected "debug", "info", "warning", or "error", got 3',
+    ),
     ('log_level = "info"', 'log_level = "warn"', "log_level", "did you mean warning?"),
     ('security = "noise"', 'security = "nois"', "security", "did you mean noise?"),
-    ("max_s = 600", 'max_s = "60s"', "wait.max_s", "'60s' is not an integer from 0 to 600"),
-    ("max_s = 600", "max_s = 60000", "wait.max_s", "60000 is not an integer from 0 to 600"),
-    ("max_s = 600", "max_s = 6.5", "wait.max_s", "6.5 is not an integer"),
+    ("max_s = 600", 'max_s = "60s"', "wait.max_s", "expected an integer from 0 to 600, got '60s'"),
+    ("max_s = 600", "max_s = 60000", "wait.max_s", "expected an integer from 0 to 600, got 60000"),
+    ("max_s = 600", "max_s = 6.5", "wait.max_s", "expected an integer from 0 to 600, got 6.5"),
     # An address.
-    ("/ip4/127.0.0.1/tcp/4101", "127.0.0.1", "listen", "'127.0.0.1' is not an address: host:port"),
-    ("/ip4/127.0.0.1/tcp/4101", "127.0.0.256:1", "listen", "not an IP address or a host name"),
-    ("/ip4/127.0.0.1/tcp/4101", "localhost:1", "listen", "an IP address of this machine is needed"),
-    ("[peers]", f'[peers]\n"{SOUTH}" = ["h:1"]', f"peers.{SOUTH}", "not the SPIFFE id of a node"),
-    ("[peers]", f'[peers]\n"{NODE}" = "h:1"', f"peers.{NODE}", "'h:1' is not a list of 1 to 8 addresses"),
+    (
+        "/ip4/127.0.0.1/tcp/4101",
+        "127.0.0.1",
+        "listen",
+        "'127.0.0.1' is not a valid address; expected HOST:PORT",
+    ),
+    ("/ip4/127.0.0.1/tcp/4101", "127.0.0.256:1", "listen", "not a valid IP address or hostname"),
+    ("/ip4/127.0.0.1/tcp/4101", "localhost:1", "listen", "use an IP address of this machine"),
+    ("[peers]", f'[peers]\n"{SOUTH}" = ["h:1"]', f"peers.{SOUTH}", "expected a node's SPIFFE ID"),
+    ("[peers]", f'[peers]\n"{NODE}" = "h:1"', f"peers.{NODE}", "expected a list of 1 to 8 addresses"),
     # What no TOML is.
-    ('security = "noise"', "security = noise", "security", "not TOML: Invalid value (column 12)"),
-    ('security = "noise"', 'security = "noise', "security", "not TOML: Illegal character"),
+    ('security = "noise"', "security = noise", "security", "invalid TOML: Invalid value (column 12)"),
+    ('security = "noise"', 'security = "noise', "security", "invalid TOML: Illegal character"),
     # What is sound by itself, and does not fit the files beside it.
     ("/node/n1", "/node/n2", "node", f"did you mean spiffe://{NORTH}/node/n1?"),
-    ("store.sqlite3", "nowhere/store.sqlite3", "store", "there is no folder"),
+    ("store.sqlite3", "nowhere/store.sqlite3", "store", "nowhere does not exist"),
     (
         "[peers]",
         '[peers]\n"spiffe://clinic-soth.example/node/n1" = ["h:1"]',
         "peers.spiffe://clinic-soth.example/node/n1",
-        f"no member of the coalition is clinic-soth.example; did you mean {SOUTH}?",
+        f"unknown coalition member clinic-soth.example; did you mean {SOUTH}?",
     ),
     (
         "[peers]",
         f'[peers]\n"spiffe://{NORTH}/node/n1" = ["h:1"]',
         f"peers.spiffe://{NORTH}/node/n1",
-        "this is the node itself",
+        "this is the node's own ID",
     ),
 ]
 
 
 COALITION = [
     ("name =", "nam =", "nam", "unknown key; did you mean name?"),
-    ("epoch_number = 0", "epoch_number = 1", "epoch_number", "not what the epoch records of this file say"),
-    ("/tcp/4102", "/tcp/70000", "members[1].nodes[0].addresses", "a port is at most 65535"),
+    ("epoch_number = 0", "epoch_number = 1", "epoch_number", "doesn't match the epoch records in this file"),
+    ("/tcp/4102", "/tcp/70000", "members[1].nodes[0].addresses", "the port must be at most 65535"),
     ("addresses = [", "adresses = [", "members[0].nodes[0].adresses", "did you mean addresses?"),
     ("taxonomy = [", "taxonomi = [", "records.taxonomi", "unknown key; did you mean taxonomy?"),
-    ("epoch_number = 0", "epoch_number = = 0", "epoch_number", "not TOML: Invalid value"),
+    ("epoch_number = 0", "epoch_number = = 0", "epoch_number", "invalid TOML: Invalid value"),
 ]
 
 
@@ -137,7 +147,7 @@ def test_a_mistake_in_a_file(place: Path, name: str, old: str, new: str, key: st
         (
             f'namespaces = ["{SOUTH}"]',
             'namespaces = ["a.example"]',
-            f"gives {SOUTH} other keys or namespaces",
+            f"the keys or namespaces of {SOUTH} don't match",
         ),
     ],
 )
@@ -157,23 +167,32 @@ def _remove(name: str) -> Callable[[Path], None]:
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (_remove("node.toml"), "node.toml: this file does not exist: `comity node init` creates"),
-        (_remove("keys/node.pem"), "keys/node.pem: this file does not exist: `comity key lost node` gives"),
+        (
+            _remove("node.toml"),
+            "node.toml does not exist. To create a node directory, run `comity node init`",
+        ),
+        (
+            _remove("keys/node.pem"),
+            "keys/node.pem does not exist. To generate a new key for the node, run `comity key lost node`",
+        ),
         (
             _remove("tokens/bridge"),
-            "tokens/bridge: this file does not exist. The node makes it when it starts",
+            "tokens/bridge does not exist. The node creates this file at startup",
         ),
         (lambda home: home.chmod(0o755), "chmod 700"),
-        (lambda home: (home / "node.toml").write_bytes(b"# \xe9"), "node.toml:1: not UTF-8 text"),
+        (
+            lambda home: (home / "node.toml").write_bytes(b"# \xe9"),
+            "node.toml:1: the file is not valid UTF-8",
+        ),
         (
             lambda home: shutil.copy(home / "card.toml", home / "node.toml"),
-            "this is the card of a node, not the",
+            "expected a node settings file, but this is a node card",
         ),
         (
             lambda home: shutil.copy(home / "roots.toml", home / "coalition.toml"),
-            "this is a roots file, not a",
+            "but this is a roots file",
         ),
-        (shutil.rmtree, "is not a node directory: `comity node init` makes one"),
+        (shutil.rmtree, "is not a node directory. To create one, run `comity node init`"),
     ],
 )
 def test_a_file_that_is_missing_or_another(place: Path, change: Callable[[Path], None], problem: str) -> None:
@@ -182,7 +201,7 @@ def test_a_file_that_is_missing_or_another(place: Path, change: Callable[[Path],
 
 
 def test_a_sound_home_is_sound_without_its_card(place: Path) -> None:
-    assert "are sound" in check(place, 0).output
+    assert "are valid" in check(place, 0).output
     (place / "north/card.toml").unlink()
     assert "warning" not in check(place, 0).output
 
@@ -246,7 +265,7 @@ def test_a_name_in_a_policy_or_taxonomy_that_names_nothing(
 def test_an_option_that_names_no_member(place: Path) -> None:
     said = draft(place, place / "next.toml", "--publisher", "clinic-soth.example", status=2)
     assert (
-        f"--publisher clinic-soth.example: this is not a member of the coalition; did you mean {SOUTH}?"
+        f"--publisher: clinic-soth.example is not a member of the coalition; did you mean {SOUTH}?"
         in said.errors
     )
 
@@ -255,7 +274,7 @@ def test_a_class_within_one_that_is_not_there(place: Path) -> None:
     file = place / "site/taxonomy.toml"
     line = spoil(file, '# within = "data-steward"', 'within = "data-stewart"')
     said = draft(place, place / "next.toml", status=2).errors
-    assert f"{file}:{line}: classes[2].within: no class data-stewart; did you mean data-steward?" in said
+    assert f"{file}:{line}: classes[2].within: unknown class data-stewart; did you mean data-steward?" in said
 
 
 @pytest.mark.slow
@@ -263,6 +282,6 @@ def test_two_nodes_at_one_address_are_warned_of(place: Path) -> None:
     spoil(place / "south/card.toml", "/tcp/4102", "/tcp/4101")
     said = draft(place, place / "next.toml").output
     assert (
-        f"card of {SOUTH}: warning: /ip4/127.0.0.1/tcp/4101 is the address of spiffe://{NORTH}/node/n1, too"
+        f"card of {SOUTH}: warning: /ip4/127.0.0.1/tcp/4101 is also the address of spiffe://{NORTH}/node/n1"
         in said
     )

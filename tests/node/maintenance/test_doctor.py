@@ -79,8 +79,8 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
     assert [name for name in CHECKS if not of(findings, name)] == []
     assert the(findings, "node").verdict == "warning"
     assert the(findings, "node").command == f"comity node start --home {home.path}"
-    assert "epoch 0: every record verifies" in the(findings, "coalition").sentence
-    assert "a coalition of 1; votes that decide: 1" in the(findings, "membership").sentence
+    assert "epoch 0, and all records passed verification" in the(findings, "coalition").sentence
+    assert "a coalition of 1. Votes required for a decision: 1" in the(findings, "membership").sentence
     assert the(findings, "certificate").verdict == "ok"
     assert {finding.check for finding in findings if finding.verdict == "not tried"} == {
         "epoch",
@@ -116,7 +116,7 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) 
     assert any(path.name.endswith("-wal") and data for path, data in before.items())
     finding = the(looked(crashed), "store")
     assert finding.verdict in ("ok", "not tried")
-    assert "it was not closed" in finding.sentence
+    assert "was not closed" in finding.sentence
     assert {p: p.read_bytes() for p in crashed.path.rglob("*") if p.is_file()} == before
 
 
@@ -135,7 +135,7 @@ def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> No
     log.write_bytes(logged)
     finding = the(looked(home), "store")
     assert (finding.verdict, finding.command) == ("ok", "")
-    assert "it was not closed" in finding.sentence
+    assert "was not closed" in finding.sentence
     Store(home.store).close()
     assert the(looked(home), "store").verdict == "ok"
 
@@ -144,9 +144,9 @@ def test_a_home_that_is_not_there(place: Path) -> None:
     findings = looked(Home(place / "nowhere"))
     assert the(findings, "home").verdict == "wrong"
     assert the(findings, "home").command.startswith("comity node init")
-    assert "name its directory with --home" in the(findings, "home").sentence
+    assert "specify it with --home" in the(findings, "home").sentence
     assert {finding.verdict for finding in findings if finding.check != "home"} == {"not tried"}
-    assert comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("WRONG")
+    assert comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("ERROR")
 
 
 def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
@@ -208,42 +208,52 @@ def with_changed_record(home: Home) -> None:
 
 
 FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
-    ("home", lambda home: home.path.chmod(0o755), "other users may look into", "chmod -R go="),
+    ("home", lambda home: home.path.chmod(0o755), "is accessible to other users", "chmod -R go="),
     ("home", lambda home: home.tokens.rename(home.path / "t"), "No such file", "mkdir -m 700 "),
     ("home", lambda home: home.keys.rename(home.path / "k"), "No such file", "comity node restore BACKUP"),
     ("settings", lambda home: home.config.write_text("membr = 'x'\n"), "membr", "comity config check"),
-    ("keys", lambda home: home.key(NODE_KEY).chmod(0o644), "other users can read", "chmod 600"),
+    (
+        "keys",
+        lambda home: home.key(NODE_KEY).chmod(0o644),
+        "readable or writable by other users",
+        "chmod 600",
+    ),
     (
         "keys",
         lambda home: home.key(NODE_KEY).write_text("no key"),
         "not a private key",
         "comity key lost node",
     ),
-    ("tokens", lambda home: home.token("reader").unlink(), "cannot be read", "comity node start"),
-    ("tokens", lambda home: home.token("bridge").chmod(0o644), "other users can read", "chmod -R go="),
-    ("card", with_foreign_card, f"it names spiffe://{SOUTH}/node/n1", "tar xf BACKUP"),
-    ("card", with_foreign_key("node"), "its node key differs", "comity key renew"),
-    ("card", with_foreign_key("transport"), "its transport key differs", "rm "),
-    ("certificate", with_foreign_key("transport"), "for another transport key", "comity coalition sign"),
+    ("tokens", lambda home: home.token("reader").unlink(), "could not be read", "comity node start"),
+    (
+        "tokens",
+        lambda home: home.token("bridge").chmod(0o644),
+        "readable or writable by other users",
+        "chmod -R go=",
+    ),
+    ("card", with_foreign_card, f"The card is for spiffe://{SOUTH}/node/n1", "tar xf BACKUP"),
+    ("card", with_foreign_key("node"), "node key on the card doesn't match", "comity key renew"),
+    ("card", with_foreign_key("transport"), "transport key on the card doesn't match", "rm "),
+    ("certificate", with_foreign_key("transport"), "for a different transport key", "comity coalition sign"),
     (
         "observation",
         lambda home: home.observed.write_text("{}"),
-        "is not what `comity audit-mode` writes",
+        "is not a valid audit mode file",
         "rm ",
     ),
     ("coalition", with_changed_record, "", "comity coalition join"),
-    ("certificate", without_certificate, "there is none for", "comity coalition sign"),
-    ("certificate", with_foreign_key("node"), "there is none for", "comity coalition sign"),
+    ("certificate", without_certificate, "There is no certificate for", "comity coalition sign"),
+    ("certificate", with_foreign_key("node"), "There is no certificate for", "comity coalition sign"),
     (
         "store",
         lambda home: with_store(home, b"SQLite format 3\0" + bytes(4_080), 0o644),
-        "others can",
+        "is accessible to other users",
         "chmod 600",
     ),
     ("store", lambda home: with_store(home, b"no database" * 500), "is not a database", "mv "),
     ("store", with_a_damaged_page, "comity node restore", "mv "),
-    ("store", with_another_database, "is not a store of Comity", "mv "),
-    ("store", lambda home: with_schema(home, "99"), "it has schema 99", "pip install --upgrade"),
+    ("store", with_another_database, "is not a Comity store", "mv "),
+    ("store", lambda home: with_schema(home, "99"), "uses schema 99", "pip install --upgrade"),
 ]
 
 
@@ -270,7 +280,7 @@ def test_a_member_that_left_is_told(home: Home) -> None:
     write_config(home.config, replace(config, member=SOUTH, node=f"spiffe://{SOUTH}/node/n1"), replace=True)
     finding = the(looked(home), "membership")
     assert finding.verdict == "wrong"
-    assert finding.sentence == f"{SOUTH} is not a member in epoch 0; a member can admit it, with its card"
+    assert finding.sentence.startswith(f"{SOUTH} is not a member in epoch 0. Send this node's card")
 
 
 @pytest.mark.slow
@@ -301,9 +311,11 @@ def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.Mon
     real = doctor_machine._version
     monkeypatch.setattr(doctor_machine, "_version", lambda name: versions.get(name, real(name)))
     found_here = {finding.about: finding.sentence for finding in of(looked(home), "packages")}
-    assert found_here["libp2p"] == "0.9.0 is installed, but Comity needs 0.8.1"
-    assert found_here["hypercorn"] == "it is not installed. Install it from Comity's source folder"
-    assert "4.12 is wanted" in found_here["cedarpy"]
+    assert found_here["libp2p"] == "Version 0.9.0 is installed, but Comity requires 0.8.1."
+    assert (
+        found_here["hypercorn"] == "The package is not installed. Install it from Comity's source directory."
+    )
+    assert "expected Cedar 4.12" in found_here["cedarpy"]
     assert len(found_here) == 3
     versions = {"libp2p": None}
     finding = the(looked(home), "packages")
@@ -372,7 +384,7 @@ def test_policies_that_name_nobody(place: Path) -> None:
     home = found(place, SOLO, policy=policy)[NORTH]
     finding = the(looked(home), "policies")
     assert finding.verdict == "warning"
-    assert "main names the observer nobody.example" in finding.sentence
+    assert "main: the observer nobody.example is not a member" in finding.sentence
 
 
 @pytest.mark.slow
@@ -394,10 +406,10 @@ def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
     store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
     store.close()
-    assert the(looked(home), "epoch").sentence == "file and store are at epoch 0"
+    assert the(looked(home), "epoch").sentence == "The coalition file and the store are both at epoch 0."
     sql(home.store, "UPDATE records SET number = 3 WHERE kind = 'epoch'")
     finding = the(looked(home), "epoch")
-    assert (finding.verdict, finding.sentence[:24]) == ("warning", "the node is at epoch 3, ")
+    assert (finding.verdict, finding.sentence[:24]) == ("warning", "The node is at epoch 3, ")
 
 
 @pytest.mark.slow
@@ -405,7 +417,7 @@ def test_a_socket_that_does_not_answer_as_a_node(home: Home) -> None:
     listener = open_socket(home.socket)
     listener.close()
     finding = the(looked(home), "node")
-    assert "removes the old socket" in finding.sentence
+    assert "stale socket will be removed" in finding.sentence
 
 
 # With a node
@@ -439,7 +451,7 @@ def test_a_node_of_another_epoch_or_coalition(home: Home) -> None:
     told.answers = answers(quorum_reachable=False, reachable=0)
     assert next(iter(quorum(told))).verdict == "wrong"
     told.answers = answers(quorum_reachable=False)
-    assert "the votes of some members do not count" in next(iter(quorum(told))).sentence
+    assert "some members' votes are not valid" in next(iter(quorum(told))).sentence
     told.answers = answers(quorum_reachable=False, members=[])
     assert "is not a member" in next(iter(quorum(told))).sentence
 
@@ -485,7 +497,7 @@ def test_nothing_is_advised_against_a_node_that_starts_or_is_busy(home: Home) ->
     with socket.create_server(("127.0.0.1", int(read_config(home.config).listen.rpartition("/")[2]))):
         findings = [*doctor_machine.port(told), *doctor_machine.store(told), *epoch(told)]
     assert {finding.verdict for finding in findings} <= {"ok", "not tried"}
-    assert told.start.startswith("stop the node, then: comity node start")
+    assert told.start.startswith("stop the node, then run: comity node start")
 
 
 @pytest.mark.slow
@@ -498,7 +510,7 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
         report = (await run(house, "node", "doctor", "--json")).json
         assert contents(house.home.path) == before
         by_check = {each["check"]: each for each in report["checks"]}
-        assert "nothing that waits here was declined" in by_check["clock"]["sentence"]
+        assert "No member has declined to vote" in by_check["clock"]["sentence"]
         for check in (
             "node",
             "epoch",
@@ -516,7 +528,7 @@ async def test_a_running_node_is_looked_at_and_not_changed(place: Path) -> None:
         await house.until(lambda status: status["reachable"] == 1)
         findings = await trio.to_thread.run_sync(lambda: looked(house.home))
         assert (the(findings, "peer").verdict, the(findings, "quorum").verdict) == ("warning", "wrong")
-        assert "it only dials out" in the(findings, "peer").sentence
+        assert "makes only outbound connections" in the(findings, "peer").sentence
 
 
 @pytest.mark.slow
@@ -524,7 +536,8 @@ async def test_credentials_that_are_missing_and_consents_that_name_nothing(place
     async with inhabited(found(place, SOLO)) as houses:
         house = houses[NORTH]
         none = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
-        assert (none.verdict, none.sentence[:15]) == ("warning", "there is none f")
+        assert none.verdict == "warning"
+        assert none.sentence.startswith("There is no active automation credential")
         await equip(house, days=90)
         renewed = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
         assert renewed.verdict == "ok"
@@ -551,16 +564,16 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
 
         # Whoever has only previews works in them.
         await equip(house, days=90, realms=("preview/pr-12",))
-        assert "1 in force" in (await said())[0]
+        assert "Active credentials: 1." in (await said())[0]
         production = await equip(house, days=5)
         await equip(house, days=90, realms=("preview/pr-12",))
-        assert "2 in force" in (await said())[0]
+        assert "Active credentials: 2." in (await said())[0]
         revocation = await trio.to_thread.run_sync(
             lambda: sign_revocation(hand_of(house.home), production.id.hex(), "rotated")
         )
         await submit_record(house, revocation)
         (missing,) = await said()
-        assert missing.startswith("there is none for automation in production")
+        assert missing.startswith("There is no active automation credential for production")
 
 
 async def test_a_token_that_the_node_does_not_know(place: Path) -> None:
@@ -579,8 +592,8 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
         home.process_lock.touch(0o600)
         before = contents(home.path)
         errors = (await run(houses[NORTH], "node", "start", status=2)).errors
-        assert "Stop that node and start it again" in errors
-        assert f"To stop it: `kill {os.getpid()}`, or `systemctl stop" in errors
+        assert "Restart the node" in errors
+        assert f"To stop the node: `kill {os.getpid()}`, or `systemctl stop" in errors
         assert contents(home.path) == before
 
 

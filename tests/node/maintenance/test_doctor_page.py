@@ -20,8 +20,8 @@ HOST = "comity.clinic-north.example"
 ENDED = {"code": "session_ended", "message": "there is no session", "hint": ""}
 NOT_NAMED = {
     "code": "host_wrong",
-    "message": "the proxy does not pass the host name on",
-    "hint": "in nginx: so",
+    "message": "The proxy is not forwarding the Host header.",
+    "hint": "In nginx, add a directive.",
 }
 
 
@@ -33,7 +33,7 @@ def finding(place: Path, **settings: str) -> tuple[str, str]:
 
 
 def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
-    assert finding(place) == ("ok", "the node serves no web page: `listen` under [page] is not set")
+    assert finding(place) == ("ok", "The web UI is disabled, because `listen` is not set under [page].")
     assert finding(place, page_listen="127.0.0.1:8410")[0] == "ok"
 
 
@@ -42,9 +42,9 @@ def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
     ("status", "body", "said"),
     [
         (401, ENDED, ""),
-        (403, NOT_NAMED, "the proxy does not pass the host name on. in nginx: so"),
-        (502, "<html>", "the proxy answers 502: it does not reach 127.0.0.1:8410"),
-        (200, ["hello"], "something other than this node's page answers there, with status 200"),
+        (403, NOT_NAMED, "The proxy is not forwarding the Host header. In nginx, add a directive."),
+        (502, "<html>", "the reverse proxy returned HTTP 502 because it can't reach 127.0.0.1:8410"),
+        (200, ["hello"], "the response (HTTP 200) did not come from this node's web UI"),
     ],
 )
 def test_what_answers_at_the_address_is_told(place: Path, status: int, body: object, said: str) -> None:
@@ -67,14 +67,14 @@ def test_what_answers_at_the_address_is_told(place: Path, status: int, body: obj
             expected = (
                 ("warning", f"https://{HOST}: {said}")
                 if said
-                else ("ok", f"browsers reach it at https://{HOST}")
+                else ("ok", f"The web UI is reachable at https://{HOST}")
             )
             assert finding(place, **settings) == expected
         with through(way.url):
-            assert "does not trust the certificate" in finding(place, **settings)[1]
+            assert "doesn't trust the TLS certificate" in finding(place, **settings)[1]
 
 
 def test_nobody_at_the_address_is_told(place: Path) -> None:
     with proxy({}) as way, through(way.url):
         said = finding(place, page_listen="127.0.0.1:8410", page_address=f"https://{HOST}")
-        assert said[1].startswith(f"https://{HOST}: nothing answers there: the proxy answers 502")
+        assert said[1].startswith(f"https://{HOST}: no response: the proxy returned 502")

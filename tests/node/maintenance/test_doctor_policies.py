@@ -26,6 +26,8 @@ def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pyt
     told = Examination(home, SystemClock(), {}, file=read_coalition(home.coalition), answers={"status": {}})
     assert doctor_node.outdated in doctor_node.CHECKS
     made, copied = doctor_node.outdated(told)
-    assert "holds columns that the policy in force withholds: name" in made.sentence
+    assert "contains columns that the active policy withholds: name" in made.sentence
     assert made.command == "dagster asset materialize -f definitions.py --select visits"
-    assert copied.sentence.startswith(f"{SOUTH} can read a copy, and the policy in force does not allow")
+    assert copied.sentence.startswith(
+        f"{SOUTH} can read a copy of this asset, which the active policy doesn't allow"
+    )

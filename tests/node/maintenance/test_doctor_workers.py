@@ -59,11 +59,11 @@ def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
     issue(home, "later", ("*/**",), "production", now, now + 90 * DAY_S)
     findings = {row.about: row for row in examine(home, SystemClock(), {}) if row.check == "workers"}
     assert findings.keys() == {"over", "soon"}
-    assert findings["over"].sentence.startswith("the token of the worker over expired on")
+    assert findings["over"].sentence.startswith("The token for worker over expired on")
     assert findings["soon"].command.startswith("comity renew ")
     # A certificate that the node had made long ago, and a port that somebody else has.
     server_files(home, read_config(home.config), now - 80 * DAY_S)
-    assert "the node renews it while it runs" in looked(home)["certificate"].sentence
+    assert "The node renews it automatically" in looked(home)["certificate"].sentence
     server_files(home, read_config(home.config), now)
     assert "certificate" not in looked(home)
     settle(home, workers_listen="192.0.2.1:8411")
@@ -73,7 +73,7 @@ def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
 def test_a_certificate_of_the_organization_is_checked(home: Home) -> None:
     certificate, key = server_files(home, read_config(home.config), int(time.time()))
     own = {"workers_certificate_file": str(certificate), "workers_key_file": str(key)}
-    with pytest.raises(ConfigError, match="given together"):
+    with pytest.raises(ConfigError, match="must be set together"):
         settle(home, **own)
     settle(
         home, **own, workers_ca_file=str(home.worker_authority), workers_names=("node.example", "localhost")
@@ -81,7 +81,7 @@ def test_a_certificate_of_the_organization_is_checked(home: Home) -> None:
     assert "is not valid for node.example" in check_home(home).warnings[0]
     assert looked(home)["certificate"].verdict == "wrong"
     settle(home, workers_key_file=str(home.config))
-    with pytest.raises(ConfigError, match="not a certificate with its private key"):
+    with pytest.raises(ConfigError, match="as a PEM certificate and its private key"):
         check_home(home)
 
 
@@ -111,15 +111,17 @@ def test_a_new_worker_is_not_promised_a_node_that_serves_nobody(home: Home) -> N
     said = comity("worker", "issue", "etl", "--asset", "**", "--home", home.path).output
     names = [line.split("=")[0] for line in said.splitlines()]
     assert names[1:-1] == ["COMITY_NODE", "COMITY_TOKEN", "COMITY_CA"]
-    assert names[-1].startswith("# No node listens on 127.0.0.1:")
+    assert names[-1].startswith("# The node is not listening on 127.0.0.1:")
     said = comity("worker", "issue", "typo", "--asset", "relased", "--home", home.path)
-    assert "no asset relased is in any policy in force: did you mean released?" in said.errors
+    assert "asset relased was not found in any active policy; did you mean released?" in said.errors
     with socket.create_server(host_and_port(read_config(home.config).workers_listen)):
-        assert "No node" not in comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
+        assert (
+            "not listening" not in comity("worker", "issue", "b", "--asset", "**", "--home", home.path).output
+        )
 
 
 def test_a_token_with_invalid_utf8_is_damaged(home: Home) -> None:
     issue(home, "etl", (), "production", 1, 2)
     home.worker("etl").write_bytes(b'{"name": "\xff"}')
-    with pytest.raises(ConfigError, match="Remove it"):
+    with pytest.raises(ConfigError, match="Delete it"):
         list_tokens(home)

@@ -234,7 +234,10 @@ def test_no_backup_is_made_that_would_forget_a_coalition(used: Used, place: Path
     home = used.copy(place)
     Home(home).coalitions()[1].coalition.unlink()
     refused = command_line.comity("node", "backup", place / "backup", "--home", home, status=2)
-    assert ("would forget" in refused.errors, (place / "backup").exists()) == (True, False)
+    assert ("would lose that coalition's rules" in refused.errors, (place / "backup").exists()) == (
+        True,
+        False,
+    )
 
 
 def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, place: Path) -> None:
@@ -242,7 +245,7 @@ def test_a_backup_with_a_damaged_coalition_file_replaces_no_earlier_one(used, pl
     earlier.write_text("sound")
     Home(home).coalition.write_text("[")
     refused = command_line.comity("node", "backup", earlier, "--force", "--home", home, status=2)
-    assert ("is damaged" in refused.errors, earlier.read_text()) == (True, "sound")
+    assert ("is corrupted" in refused.errors, earlier.read_text()) == (True, "sound")
 
 
 @pytest.mark.slow

@@ -146,7 +146,7 @@ def test_another_chain_changes_no_home(place: Path) -> None:
     others = found(place / "two", (NORTH, SOUTH))
     home = homes[NORTH]
     before = home.coalition.read_bytes()
-    with pytest.raises(ConfigError, match="another epoch 0"):
+    with pytest.raises(ConfigError, match="differs from epoch 0 on this node"):
         bring_up_to_date(home, learned_from(read_coalition(others[NORTH].coalition)))
     assert home.coalition.read_bytes() == before
 
@@ -170,5 +170,5 @@ def test_a_home_that_cannot_be_written_says_so(place: Path) -> None:
     homes = found(place, (NORTH,))
     home = homes[NORTH]
     home.roots_of(0).parent.write_text("in the way")
-    with pytest.raises(ConfigError, match="roots: cannot be made"):
+    with pytest.raises(ConfigError, match="roots could not be created"):
         keep_coalition(home, read_coalition(home.coalition))

@@ -71,12 +71,12 @@ def test_a_mistake_changes_nothing(home: Home) -> None:
     before = kept(home)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         for words, message in (
-            (("--address", "node.example"), "is not an address"),
-            (("--address", "0.0.0.0:4001"), "cannot dial"),
-            (("--address", "none", "--address", "node.example:1"), "give only `none`"),
-            (("--address", "node.example:1", "--listen", "node.example:1"), "not a name"),
-            (("--address", f"127.0.0.1:{taken.getsockname()[1]}"), "cannot listen"),
-            (("--listen", "127.0.0.1:1"), "Name the new one with --address"),
+            (("--address", "node.example"), "is not a valid address"),
+            (("--address", "0.0.0.0:4001"), "partners can't connect"),
+            (("--address", "none", "--address", "node.example:1"), "pass `none` on its own"),
+            (("--address", "node.example:1", "--listen", "node.example:1"), "instead of a hostname"),
+            (("--address", f"127.0.0.1:{taken.getsockname()[1]}"), "can't listen"),
+            (("--listen", "127.0.0.1:1"), "Specify the new address with --address"),
         ):
             assert message in comity("node", "start", "--home", home.path, *words, status=2).errors
             assert kept(home) == before

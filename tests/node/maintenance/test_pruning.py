@@ -106,7 +106,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
     assert (copy["to"], copy["generation"]) == (SOUTH, 2)
-    assert "Steps of that time that wrote nothing are not listed" in removed
+    assert "steps from that period that wrote no output are not listed" in removed
 
 
 def kinds(past: Past) -> dict[str, int]:
@@ -172,11 +172,11 @@ def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int
 def test_the_command_says_first_what_it_removes(place: Path) -> None:
     home = found(place, (NORTH, SOUTH))[NORTH].path
     words = ("node", "prune", "--older-than", 365, "--home", home)
-    assert "there is no store yet" in comity(*words, status=2).errors
+    assert "doesn't exist yet" in comity(*words, status=2).errors
     file = home / "store.sqlite3"
     with closing(Store(file)):
         assert "0 decisions from before" in comity(*words).output
-        assert "stop it first" in comity(*words, "--yes", status=2).errors
+        assert "Stop the node" in comity(*words, "--yes", status=2).errors
     said = comity(*words).output
     assert "0 decisions from before" in said
     assert "There is nothing to remove." in said

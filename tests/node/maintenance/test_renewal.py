@@ -158,10 +158,10 @@ async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it
         assert (await trio.to_thread.run_sync(finding, north, "membership"))["verdict"] == "ok"
         found = await trio.to_thread.run_sync(finding, north, "certificate")
         assert (found["verdict"], found["command"][:16]) == ("wrong", "comity key renew")
-        assert "its votes do not count: renew it" in await own_problem(houses[NORTH])
+        assert "votes are ignored. Renew the certificate" in await own_problem(houses[NORTH])
         await trio.to_thread.run_sync(renewed, north, key)
         assert (await trio.to_thread.run_sync(finding, north, "certificate"))["verdict"] == "ok"
-        assert "its votes do not count: restart the node" in await own_problem(houses[NORTH])
+        assert "votes are ignored. Restart the node" in await own_problem(houses[NORTH])
 
 
 async def own_problem(house: RunningHouse) -> str:
@@ -265,7 +265,7 @@ def test_all_that_a_key_holds_is_found_by_one_of_its_holders_names(north) -> Non
 def test_a_new_key_gets_nothing_that_a_given_up_key_of_the_organization_signed(north, homes) -> None:
     credential(north, "agent/a1", key_of(b"a"))
     key = rekeyed(homes)
-    with pytest.raises(ConfigError, match="no credential"):
+    with pytest.raises(ConfigError, match="No active credential"):
         replace_key(hand_of(north), "agent/a1", None, key, reason="key_lost")
 
 
