@@ -148,5 +148,9 @@ class ChainSearch:
             raise UnsoundError("revocation", f"The certificate {named(child.subject)} has been revoked.")
         if not child.valid_at(self.t):
             period = f"from {day(child.not_before)} to {day(child.not_after)}"
-            raise UnsoundError("chain", f"The certificate {named(child.subject)} is valid only {period}.")
+            raise UnsoundError(
+                "chain",
+                f"The certificate {named(child.subject)} is valid only {period}.",
+                depends_on_time=True,
+            )
         return any(crl.valid_at(self.t) and self._is_signed(crl, issuer) for crl in lists)

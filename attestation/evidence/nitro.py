@@ -109,13 +109,16 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
     if given.t - issued > AGE_MAX:
         raise UnsoundError(
-            "chain", f"The document is {given.t - issued} s old. Documents expire after 3 hours."
+            "chain",
+            f"The document is {given.t - issued} s old. Documents expire after 3 hours.",
+            depends_on_time=True,
         )
     if issued - given.t > AHEAD_MAX:
         raise UnsoundError(
             "chain",
             f"The document's timestamp is {issued - given.t} s ahead of this machine's clock. Check both"
             " clocks.",
+            depends_on_time=True,
         )
     verdict.say("chain", "The document is at most 3 hours old.")
     compare_nonce(document.nonce or b"", given.nonce, verdict)

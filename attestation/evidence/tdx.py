@@ -71,7 +71,12 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
         event_log.replay(quoted.event_log, registers, verdict)
     tdx_collateral.judge(statements, walk, chain, body, enclave, verdict)
     if chain.unlisted:
-        verdict.say("revocation", "Add the current revocation lists for Intel's root CA and PCK CA.", 2)
+        verdict.say(
+            "revocation",
+            "Add the current revocation lists for Intel's root CA and PCK CA.",
+            2,
+            depends_on_time=True,
+        )
     else:
         verdict.say("revocation", "None of the certificates are on the current revocation lists.")
     verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])

@@ -178,7 +178,12 @@ def _newest_signed_statement(
         if signs(key, signature, signed, 256):
             if not content.rank(walk.t)[0]:
                 period = f"from {content.issue_date:%F %T} to {content.next_update:%F %T} UTC"
-                verdict.say("firmware", f"The {name} is valid only {period}. Add the current version.", 2)
+                verdict.say(
+                    "firmware",
+                    f"The {name} is valid only {period}. Add the current version.",
+                    2,
+                    depends_on_time=True,
+                )
             return content
     verdict.say(
         "firmware",

@@ -43,6 +43,8 @@ class CheckLine:
     check: Check
     tier: int
     text: str
+    depends_on_time: bool = False
+    """Whether the check could pass if the evidence were verified as of another time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +86,8 @@ class Verdict:
     firmware: str = ""
     alias_check: bool | None = None
 
-    def say(self, check: Check, text: str, tier: int = TIER_MAX) -> None:
-        self.lines.append(CheckLine(check, tier, text))
+    def say(self, check: Check, text: str, tier: int = TIER_MAX, *, depends_on_time: bool = False) -> None:
+        self.lines.append(CheckLine(check, tier, text, depends_on_time))
 
     @property
     def deciding(self) -> CheckLine:
@@ -100,9 +102,9 @@ class Verdict:
 class UnsoundError(ComityError):
     """The evidence fails a check, so that nothing after it can be believed. It becomes a line of tier 0."""
 
-    def __init__(self, check: Check, text: str) -> None:
+    def __init__(self, check: Check, text: str, *, depends_on_time: bool = False) -> None:
         super().__init__(text)
-        self.line = CheckLine(check, 0, text)
+        self.line = CheckLine(check, 0, text, depends_on_time)
 
 
 def platform_of(kind: str, verdict: Verdict) -> bytes:

@@ -202,7 +202,7 @@ def result_of(agent: Agent, done: Done, tables: Sequence[Table], asset: str) -> 
     """The answer to a query over some tables, or to a `make` of `asset`."""
     rows = [[Cell(**value) if isinstance(value, dict) else value for value in row] for row in done.rows]  # pyright: ignore[reportUnknownArgumentType]
     notes = [f"The result is truncated: {done.cut}."] if done.cut else []
-    if f" {BYTES_USUAL} bytes" in done.cut:
+    if done.bytes_exceeded == BYTES_USUAL:
         notes.append(f"Select less data, or set `rows` above {ROWS_USUAL} to get up to {BYTES_MAX} bytes.")
     notes += filter(None, [done.message])
     # No request of the protocol lists the partitions of a partner.

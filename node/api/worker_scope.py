@@ -162,5 +162,5 @@ def _require_realm(worker: WorkerToken, realm: str) -> None:
             "outside_of_token",
             f"This step runs in the environment {realm}, but the token for the worker {worker.name} is"
             f" limited to {worker.realm}.",
-            hint=f"Issue a token for that environment: comity worker issue NAME --realm {realm}",
+            hint=f"Issue a token for that environment: comity worker issue NAME --environment {realm}",
         )

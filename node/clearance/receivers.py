@@ -51,7 +51,7 @@ def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
                     f"{asset} was decided by the coalition {holder.name}, which has since removed your"
                     " organization"
                 )
-                leave = f"comity coalition leave --at-once --coalition {holder.coalition.hex()[:16]}"
+                leave = f"comity coalition leave --immediately --coalition {holder.coalition.hex()[:16]}"
                 yield UnmetCondition(
                     TermForm("member_left", message=text),
                     None,

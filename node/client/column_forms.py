@@ -23,8 +23,11 @@ LABELS_MAX: Final = 200
 """A text with more different values is no list of labels. There are about so many countries."""
 PERSONS: Final = "names of persons"
 _NEARLY_ALL: Final = 0.9
-_CONTACT_LABELS: Final = {"e-mail addresses": "email addresses", "telephone numbers": "phone numbers"}
-"""Display names for the `ContactKind` values that are spelled differently in the API."""
+_VALUE_LABELS: Final = {
+    "e-mail addresses": "email addresses",
+    "telephone numbers": "phone numbers",
+    PERSONS: "people's names",
+}
 _TYPE_WORDS: Final[dict[ShapeType, str]] = {
     "text": "text",
     "whole": "integers",
@@ -114,7 +117,7 @@ class ColumnShape:
         if self.digits > 1:
             what += f" with {self.digits} digits"
         if self.contact:
-            what += f" containing {_CONTACT_LABELS.get(self.contact, self.contact)}"
+            what += f" containing {describe_values(self.contact)}"
         if not self.rows:
             return f"{what}, no values"
         if self.type in ("boolean", "nested"):
@@ -124,3 +127,8 @@ class ColumnShape:
         if self.distinct >= _NEARLY_ALL * self.rows:
             return f"{what}, nearly all distinct"
         return f"{what}, {self.distinct:,} distinct values in {self.rows:,} rows"
+
+
+def describe_values(kind: str) -> str:
+    """Return the display name of a kind of values. The kinds themselves are part of the API, so they can't change."""
+    return _VALUE_LABELS.get(kind, kind)

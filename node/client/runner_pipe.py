@@ -205,6 +205,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
         context, walls: the measurement of the runner, and what confines its sandbox.
         worn: whether the sandbox is to be replaced, because it is near a limit. From a runner: it has not done the job,
             because its project is outdated, and a new runner has to do it.
+        bytes_exceeded: the size limit at which the rows were truncated, or 0.
         misfits and all later fields: about an offered table, and its answer.
     """
 
@@ -221,6 +222,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     notes: list[ColumnNoteForm] = []
     rows: list[list[Any]] = []
     cut: str = ""
+    bytes_exceeded: int = 0
     version: str = ""
     rows_made: int = 0
     parts: list[LookPart] = []

@@ -154,11 +154,6 @@ def _words(name: str) -> list[str]:
 
 _PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_unaccented(names)})") for what, names in _CLEAR.items()}
 _PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
-_VALUE_LABELS: Final[Mapping[str, str]] = {
-    "e-mail addresses": "email addresses",
-    "telephone numbers": "phone numbers",
-    "names of persons": "people's names",
-}
 _TELLING: Final = frozenset(("a person's name", "a date of birth"))
 """A table with such a column is one of persons."""
 
@@ -170,8 +165,3 @@ def _kind_of(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
         return ""
     name = " ".join(words)
     return next((what for what, pattern in patterns.items() if pattern.fullmatch(name)), "")
-
-
-def describe_values(kind: str) -> str:
-    """Return the display name of a kind of values. Steps report these kinds, so the reported names can't change."""
-    return _VALUE_LABELS.get(kind, kind)

@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
+from comity.node.client.column_forms import describe_values
 from comity.node.client.problems import first_of
-from comity.node.coalition.personal_names import describe_values, personal_columns
+from comity.node.coalition.personal_names import personal_columns
 from comity.node.coalition.policy_dbt_comparison import Entries
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.node.sql_tracing.dbt_manifest import DbtTable

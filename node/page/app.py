@@ -362,7 +362,7 @@ def _person_routes(
                 "role_forbidden",
                 "This session is read-only.",
                 403,
-                "To get a link that lets you submit signed records, run `comity page` without --look-only.",
+                "To get a link that lets you submit signed records, run `comity page` without --read-only.",
             )
         record = _record_of(form)
         return json_answer(await service.call(submit_record, core, record.encoded()))

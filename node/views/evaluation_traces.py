@@ -1,4 +1,4 @@
-"""`comity decision show --working`: computes votes again from the records that they rest on, and shows each part.
+"""`comity decision show --trace`: computes votes again from the records that they rest on, and shows each part.
 
 The judgement is a pure function of the records that a vote names, and the store keeps them all. So the working is
 not stored. It is computed when somebody asks for it, and compared with the signed vote. These are functions of the

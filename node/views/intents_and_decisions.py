@@ -216,7 +216,7 @@ def decision(core: CoalitionCore, decision_id: bytes) -> DecisionDetails:
             "a decision or an intent",
             f"This node has no decision with the ID {decision_id.hex()[:16]}.",
             "To see this node's decisions, run `comity decision list`. To see the votes on an undecided"
-            " intent, add --working.",
+            " intent, add --trace.",
         )
     body = record.body
     asked = core.holdings.get(body.intent, Intent)

@@ -1,4 +1,4 @@
-"""`comity uses`: who read an asset, which partners got copies or fetched it, and what was made from it (`--made`).
+"""`comity uses`: who read an asset, which partners received or fetched it, and what was derived from it.
 
 Functions of the core.
 Each answer comes from a generator. It yields None between two portions of the records, so that votes do not wait.

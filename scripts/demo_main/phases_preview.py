@@ -23,7 +23,19 @@ def preview(stage: Stage) -> None:
         realm = f"preview/{PREVIEW}"
         stage.comity(
             institute,
-            *("worker", "issue", PREVIEW, "--asset", "**", "--realm", realm, "--days", "1", "--out", token),
+            *(
+                "worker",
+                "issue",
+                PREVIEW,
+                "--asset",
+                "**",
+                "--environment",
+                realm,
+                "--days",
+                "1",
+                "--out",
+                token,
+            ),
             *home,
         )
         run = stage.make("make_enrolment", COMITY_PREVIEW=PREVIEW, **variables_in(token))

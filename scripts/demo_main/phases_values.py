@@ -22,7 +22,7 @@ def link(stage: Stage) -> None:
         workers = {"north": Worker(stage.supervisor, north, cast.exchange), "south": stage.worker(south)}
         stage.comity(north, "key", "share", "survival_study", "--out", "study.key", "--home", north.home)
         handed = south.account.file(south.place / "study.key", (north.place / "study.key").read_bytes())
-        stage.comity(south, "key", "take", handed, "--home", south.home)
+        stage.comity(south, "key", "import", handed, "--home", south.home)
 
         def release(name: str, withdrawn: str = "") -> None:
             variables = {"DEMO_REFERRED": " ".join(map(str, REFERRED[name])), "DEMO_WITHDRAWN": withdrawn}

@@ -107,7 +107,7 @@ def _to_look_at(stage: Stage, within: Path) -> list[tuple[str, str]]:
         ("List the decisions", f"{within} comity decision list"),
         (
             "Show the votes on `survival`, with each node's evaluation trace",
-            f"{within} comity decision show {_permit_of_survival(stage)[:16]} --working",
+            f"{within} comity decision show {_permit_of_survival(stage)[:16]} --trace",
         ),
         (
             "Open Clinic North's Dagster UI to see its runs and why some did not start",

@@ -162,7 +162,11 @@ class Sandbox:
             values = [_json_cell(value, kind) for value, kind in zip(row, kinds, strict=True)]
             size += len(json.dumps(values))
             if size > bytes_max and rows:
-                return {"rows": rows, "cut": f"the rows exceed {bytes_max} bytes"}
+                return {
+                    "rows": rows,
+                    "cut": f"the rows exceed {bytes_max} bytes",
+                    "bytes_exceeded": bytes_max,
+                }
             if size > ROWS_BYTES_MAX:
                 raise StatementError(
                     "answer_large",

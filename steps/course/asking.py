@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.client import NodeClient, NodeError, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client.problems import format_clause
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
 from comity.steps.node_access.node_place import project_policies
@@ -133,7 +134,7 @@ def not_asked(step: str, error: NodeError) -> StepError:
     """The error of a step whose intent the node has not taken."""
     what = f"Cannot request a permit for step {step}"
     if error.code == "input_without_lineage":
-        return InputMissing(f"{what}: {error}", [TermForm(error.code, message=error.message)])
+        return InputMissing(f"{what}: {error}", [TermForm(error.code, message=format_clause(error.message))])
     return unanswered(StepRefused, what, error)
 
 

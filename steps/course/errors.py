@@ -15,6 +15,7 @@ from comity.node.client import (
     StepAnswer,
     TermForm,
 )
+from comity.node.client.problems import format_clause
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.writing.spelling import assets_as_written
 from comity.steps.engines.port import EngineFailedError
@@ -194,7 +195,7 @@ def unanswered(
     """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
     if not isinstance(error, DENIED):
         return unavailable(what, error)
-    causes = [TermForm(error.code, message=error.message)]
+    causes = [TermForm(error.code, message=format_clause(error.message))]
     if answer is not None and answer.outcome == "refuse" and answer.causes:
         causes += answer.causes
         what += f" ({'; '.join(cause.in_words() for cause in answer.causes)})"

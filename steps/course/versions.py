@@ -18,6 +18,7 @@ from comity.node.client import (
     PermittedOutput,
     TermForm,
 )
+from comity.node.client.problems import format_clause
 from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
 from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
@@ -229,7 +230,7 @@ def _handle_failed_request(
         for version in asked:
             version.became = "not_recorded"
         with contextlib.suppress(NodeError):
-            output.discard(measured, TermForm(error.code, message=error.message))
+            output.discard(measured, TermForm(error.code, message=format_clause(error.message)))
     elif isinstance(error, NodeNotRunningError):
         for version in asked[1:]:
             version.became = "not_recorded"

@@ -25,12 +25,6 @@ LEVEL_MEANINGS: Final = {
 }
 """A plain-language explanation of each verification level."""
 
-_FILTER_LABELS: Final = {
-    "class of the data, of an input or of a column": "data class (of an output, input, or column)",
-    "asset, made or read": "asset (written or read)",
-}
-"""Display labels for the keys of `filter` in `--json`. Keys that are not listed are printed unchanged."""
-
 
 def rows_in_words(totals: dict[str, int]) -> str:
     counts = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
@@ -43,19 +37,22 @@ def coverage_value(coverage: Coverage) -> dict[str, Any]:
 
 def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline) -> None:
     """Print the headline with its reasons, the period, the timeline, and what the report proves."""
-    from comity.node.audit.headline import attributed, not_covered, notes_on_witnesses, proofs
+    from comity.node.audit.headline import (
+        attributed,
+        describe_filters,
+        not_covered,
+        notes_on_witnesses,
+        proofs,
+    )
 
     question = audit.question
     period = (
         f"From {when(question.since) if question.since else 'the beginning'} to {when(question.before - 1)}."
     )
-    filters = [
-        f"Filtered by {_FILTER_LABELS.get(name, name)}: {values}" for name, values in question.conditions()
-    ]
     sections = {
         **{answer.in_words(): answer.reasons for answer in headline.answers},
         "Findings:": [attributed(finding, audit) for finding in verdict.coverage.missing],
-        "Period:": [period, *filters],
+        "Period:": [period, *describe_filters(audit)],
         "Not covered:": list(not_covered(audit, verdict)),
         "Governance changes:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
         or [verdict.no_events()],

@@ -39,7 +39,7 @@ from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (
     "The HTML page was not verified, because this report uses a format from an older version of Comity. Do"
-    f" not rely on {PAGE} or on the `text` column in the tables. Rows for copies and pooled query responses"
+    f" not rely on {PAGE} or on the `text` column in the tables. Rows for copies, approvals, and declines"
     " may be missing. Request a new report."
 )
 

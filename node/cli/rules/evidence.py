@@ -9,7 +9,6 @@ import base64
 import re
 import time
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -36,7 +35,6 @@ STARTS: Final[dict[Hardware, bytes]] = {
     "tdx": rb"(?s).\0..\x81\0\0\0",
     "nitro": rb"\xd2?\x84\x44",
 }
-_ABOUT_TIME: Final = re.compile(r"valid only|expire|ahead|current")
 
 
 def content_of(file: Path) -> bytes:
@@ -173,7 +171,7 @@ def check(
         platform_of,
         require_firmware,
     )
-    from comity.attestation.evidence.verifying import is_endorsement, verify
+    from comity.attestation.evidence.verifying import verify
 
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
         raise ConfigError(f"--nonce {nonce!r:.80} is not valid hex. Use two hex digits per byte.")
@@ -182,25 +180,23 @@ def check(
     roots = {digest: der for path in root or () for digest, der in _read_roots(path).items()}
     kind, quoted = _read_evidence(file, others)
     require_firmware(kind, firmware or ())
-    for named, data in zip(endorsements or (), others, strict=True):
-        if kind != "tpm2" and not is_endorsement(kind, data):
-            raise ConfigError(
-                f"{named} is corrupted, or does not contain a certificate, revocation list, or collateral"
-                f" for {kind}."
-            )
+    _require_endorsements(kind, endorsements or [], others)
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
     verdict = verify(kind, quoted, VerifierContext(t, expected, (*others, *roots.values()), frozenset(roots)))
     if verdict.tier:
         verdict.lines += firmware_lines(verdict, firmware or ())
     deciding = verdict.deciding if verdict.tier < TIER_MAX else None
-    sound, late = verdict.tier > 0, deciding and _ABOUT_TIME.search(deciding.text)
+    sound, late = verdict.tier > 0, deciding is not None and deciding.depends_on_time
     made_at = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
     suggested = when(min(made_at, 2**37)) if made_at else "TIME"
     result = {
         "kind": kind,
         "at": t,
         "tier": verdict.tier,
-        "lines": [asdict(line) | {"deciding": line is deciding} for line in verdict.lines],
+        "lines": [
+            {"check": line.check, "tier": line.tier, "text": line.text, "deciding": line is deciding}
+            for line in verdict.lines
+        ],
         "platform": platform_of(kind, verdict).hex() if sound else "",
         "firmware": verdict.firmware if sound else "",
         "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
@@ -209,6 +205,17 @@ def check(
     show(result, as_json, lambda out: _say(out, result, has_nonce=nonce is not None))
     if not sound:
         raise typer.Exit(NEGATIVE)
+
+
+def _require_endorsements(kind: str, paths: list[Path], contents: list[bytes]) -> None:
+    from comity.attestation.evidence.verifying import is_endorsement
+
+    for path, data in zip(paths, contents, strict=True):
+        if kind != "tpm2" and not is_endorsement(kind, data):
+            raise ConfigError(
+                f"{path} is corrupted, or does not contain a certificate, revocation list, or collateral"
+                f" for {kind}."
+            )
 
 
 def _say(out: Console, result: Json, *, has_nonce: bool) -> None:

@@ -38,6 +38,16 @@ KindOption = Annotated[
         " you are not a member of.",
     ),
 ]
+MinTierOption = Annotated[
+    int,
+    number(
+        0,
+        3,
+        "With --type trust: the lowest trust tier at which the data may be processed.",
+        "--min-tier",
+        "--tier-to",
+    ),
+]
 AssetOption = Annotated[
     str,
     option("PATTERN", "Outputs that the transition applies to, prefixed with the member that writes them."),
@@ -60,16 +70,7 @@ def publish_transition(
     purpose: Annotated[
         str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
     ] = "",
-    tier_to: Annotated[
-        int,
-        number(
-            0,
-            3,
-            "With --type trust: the lowest trust tier at which the data may be processed.",
-            "--min-tier",
-            "--tier-to",
-        ),
-    ] = 0,
+    tier_to: MinTierOption = 0,
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,

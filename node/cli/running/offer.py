@@ -129,6 +129,19 @@ PerDayOption = Annotated[
         " definition allows.",
     ),
 ]
+_AGGREGATE_LABELS: Final = {"counts of rows": "row counts", "counts of persons": "counts of people"}
+"""Display names for the keys of `OwnOffer.figures_held`."""
+
+RequesterOption = Annotated[
+    list[str] | None,
+    option("MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"),
+]
+WithdrawOption = Annotated[
+    str, option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
+]
+ShowOption = Annotated[
+    str, option("QUERY", "Show a query and everything that was sent in response.", "--show")
+]
 LeastGroupOption = Annotated[
     int,
     number(
@@ -176,21 +189,12 @@ def offer(
     time_zone: TimeZone = "",
     least_group: LeastGroupOption = 0,
     approval: ApprovalOption = "",
-    asker: Annotated[
-        list[str] | None,
-        option(
-            "MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"
-        ),
-    ] = None,
+    asker: RequesterOption = None,
     per_day: PerDayOption = 0,
     days: DaysOption = 365,
     limit: Annotated[int, number(1, 100_000, "Maximum number of queries to list.", "--limit")] = 20,
-    question: Annotated[
-        str, option("QUERY", "Show a query and everything that was sent in response.", "--show")
-    ] = "",
-    withdraw: Annotated[
-        str, option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
-    ] = "",
+    question: ShowOption = "",
+    withdraw: WithdrawOption = "",
     accept_loss: AcceptLossOption = "",
     yes: Annotated[
         bool, flag("--yes", "With --accept-loss or --release-withheld: skip the confirmation prompt.")
@@ -375,7 +379,10 @@ def _offer_lines(offered: OwnOffer) -> list[str]:
     if offered.form is not None:
         lines += _option_lines(offered.form)
     if offered.figures_held:
-        held = ", ".join(f"{figures:,} {kind}" for kind, figures in offered.figures_held.items())
+        held = ", ".join(
+            f"{figures:,} {_AGGREGATE_LABELS.get(kind, kind)}"
+            for kind, figures in offered.figures_held.items()
+        )
         lines.append(
             f"  The response history contains {held}. It can store up to {offered.figures_max:,} aggregates"
             " of each kind."

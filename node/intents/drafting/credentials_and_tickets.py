@@ -210,7 +210,7 @@ def _issue_command(core: CoalitionCore, like: VerifiedRecord[Credential]) -> str
         "--read PATTERN" if body.subject_kind == "agent" else "--asset PATTERN",
     ]
     if realm != PRODUCTION:
-        words.append(f"--realm {word(realm)}")
+        words.append(f"--environment {word(realm)}")
     if like.header.authority is not None:
         words.append("--under CREDENTIAL --key KEY")
     return " ".join(words)

@@ -271,7 +271,7 @@ def _require_not_dismissed(covering: Iterable[CoalitionCore]) -> None:
             message = (
                 f"This step is governed by the coalition {core.name}, which has removed your organization."
             )
-            leave = f"comity coalition leave --at-once --coalition {core.coalition.hex()[:16]}"
+            leave = f"comity coalition leave --immediately --coalition {core.coalition.hex()[:16]}"
             raise Refused(
                 "member_left", message, 409, f"To continue without that coalition's rules, run: {leave}"
             )

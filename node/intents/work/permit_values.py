@@ -136,7 +136,7 @@ def _shared_key(core: CoalitionCore, home: Home, intent: VerifiedRecord[Intent])
         option = f" --coalition {word(keyless.name)}" if core.coalitions.are_several else ""
         hint = (
             f"One owner must run `comity key share {purpose} --out FILE{option}`, and the other owners must"
-            f" then run `comity key take FILE{option}`."
+            f" then run `comity key import FILE{option}`."
         )
         message = f"This node has no shared key for the purpose {purpose} in the coalition {keyless.name}."
         raise Refused("key_not_shared", message, 409, hint)

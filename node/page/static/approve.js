@@ -197,7 +197,7 @@ function standing(said) {
 
 /** What a session that hands in nothing has instead of buttons. */
 function reading() {
-  return el("p", { id: "reads" }, "Your session is read-only. To respond, ask your organization's node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--look-only"), ".");
+  return el("p", { id: "reads" }, "Your session is read-only. To respond, ask your organization's node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--read-only"), ".");
 }
 
 function yours(shown, said, may, key, state, again) {

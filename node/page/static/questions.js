@@ -82,7 +82,7 @@ async function figures({ entry, is_operator: isOperator }, { version, at, sites,
   const [key, label] = isPooled ? ["pooled", "Pooled results"] : ["given", `Response sent to ${entry.asker}`];
   const section = (...content) => el("section", { class: "card figures", id: key }, el("h2", {}, label), content);
   if (ended) return section(el("p", {}, `The results can no longer be displayed: ${withPeriod(ended)}`));
-  if (!isOperator) return section(el("p", {}, "Your session is read-only. To view the results, ask your node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--look-only"), "."));
+  if (!isOperator) return section(el("p", {}, "Your session is read-only. To view the results, ask your node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--read-only"), "."));
   try {
     kept.figures = await (kept.request ??= get(`/api/figures/${version}`));
     kept.failure = "";

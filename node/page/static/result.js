@@ -54,7 +54,7 @@ export async function result(version, key, state, again) {
 function invitation({ said, shown, may }, look) {
   const why = (...words) => el("p", { id: "no-look" }, words);
   if (said.ended) return why(`The rows can no longer be displayed: ${withPeriod(said.ended)}`);
-  if (said.role !== "operator") return why("Your session is read-only. To view the rows and respond, ask your node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--look-only"), ".");
+  if (said.role !== "operator") return why("Your session is read-only. To view the rows and respond, ask your node operator for a link created with ", el("code", {}, "comity page"), " without ", el("code", {}, "--read-only"), ".");
   if (!may.length) return why(`Only people at ${shown.header.member} who are authorized to approve this result can view its rows. `, el("a", { href: "#/key" }, "This browser's key"), " does not have the required credential.");
   if (said.setup) return why(`Your node is not set up to display rows: ${withPeriod(said.setup)}`);
   return [

@@ -53,7 +53,7 @@ LISTS: Final = {"intent list": "newest first", "waiting": "oldest first"}
 BESIDE: Final = {
     "node status": ("If the node belongs to several coalitions and you don't specify one", CoalitionStatuses),
     "lineage show": ("If the asset has several partitions and you don't specify one", PartitionList),
-    "uses": ("With `--made`", AssetsMade),
+    "uses": ("With `--downstream`", AssetsMade),
 }
 """Types that a command prints in another case."""
 FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
