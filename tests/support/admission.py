@@ -17,7 +17,7 @@ from waiting import Wait
 
 PAGE = Path(__file__).parents[2] / "docs/join.md"
 REGISTRY = "registry.example"
-FINGERPRINT = re.compile(r"Fingerprint[^:\n]*: ([0-9a-f]{64})")
+FINGERPRINT = re.compile(r"Roots fingerprint[^:\n]*: ([0-9a-f]{64})")
 WITHIN_S = 60.0
 _ADDRESS = re.compile(r"[a-z0-9.]+:4001")
 _SENT = re.compile(r"\b(registry|next|signed|coalition)\.toml")
@@ -48,7 +48,7 @@ class Admission:
     def follow(self, *, first_step: bool = True) -> None:
         """Do all that the page says, or all before its first step."""
         page = PAGE.read_text()
-        for step in steps_of(page if first_step else page[: page.index("## 6. Run a first step")]):
+        for step in steps_of(page if first_step else page[: page.index("## 6. Run your first step")]):
             if not isinstance(step, Typed):
                 (self.you.folder / step.name).write_text(self._filled(step.text))
             elif step.command.startswith("comity node init"):

@@ -55,6 +55,5 @@ def test_credentials_are_issued_delegated_and_revoked_as_the_pages_say(terminal:
     )
     terminal.type(f"{plain} --out two.credential")
     said = terminal.type(delegation.replace("op.credential", "two.credential"), status=2)
-    assert "operator/2 anew, with --class data-steward --class agent --delegations 1" in " ".join(
-        said.split()
-    )
+    advice = "operator/2 with --class data-steward --class agent --delegations 1"
+    assert advice in " ".join(said.split())

@@ -30,11 +30,11 @@ you$ comity policy publish --coalition study --policy site/policy.toml --yes
 """
 POLICY_BY_BALLOT = """\
 you$ comity coalition show
-A change takes the signatures of a quorum of the members
+Changes must be signed by a quorum of members
 you$ comity policy publish site/policy.toml --out policy.toml
 you$ comity coalition propose policy.toml --reason policy_changed
 member$ comity waiting
-Epoch 3, proposed by clinic-north.example (policy_changed), is being signed.
+Epoch 3, proposed by clinic-north.example (policy_changed), is collecting signatures.
 member$ comity coalition sign PROPOSAL
 """
 NEW_NODE_KEY = """\
@@ -51,20 +51,22 @@ newcomer$ comity coalition withdraw DRAFT --reason not_needed
 Epoch 7, proposed by registry.example (not_needed), was withdrawn.
 """
 CONSEQUENCES = """\
-After epoch 7, a coalition of 4 decides with 3 votes and tolerates 1 member that lies or is down.
-registry.example writes 1 asset that this node knows. Its versions stay valid, and bundles that hold them verify.
-Its 1 credential in force ends, and nobody votes on its intents.
+Fault tolerance in epoch 7: a coalition of 4 members needs 3 votes for a decision
+and tolerates 1 member that is dishonest or offline.
+registry.example writes 1 asset known to this node.
+Its existing asset versions remain valid, and bundles that contain them can still be verified.
+Its 1 active credential will become invalid, and members will no longer vote on its intents.
 """
 SUCCESSOR = """\
 you$ comity node init --member MEMBER --listen ADDRESS --organization-key HOME/keys/organization.pem NEW
 member$ comity node init --member MEMBER --listen ADDRESS --organization-key HOME/keys/organization.pem NEW
-you$ comity coalition succeed HOME/coalition.toml --card NEW/card.toml --card CARD --home NEW \
+you$ comity coalition create-successor HOME/coalition.toml --card NEW/card.toml --card CARD --home NEW \
     --organization-key HOME/keys/organization.pem --out successor.toml
 member$ comity coalition sign successor.toml --home NEW --organization-key HOME/keys/organization.pem
 you$ comity coalition join successor.toml --home NEW
 member$ comity coalition join successor.toml --home NEW
 you$ comity node start --home NEW
-you$ comity lineage carry HOME --home NEW --organization-key HOME/keys/organization.pem
+you$ comity lineage link HOME --home NEW --organization-key HOME/keys/organization.pem
 """
 
 
@@ -77,7 +79,7 @@ def signed(file: str) -> str:
 
 
 def in_force(epoch: int) -> str:
-    return f"you$ comity coalition show\nCoalition study: epoch {epoch}, founded.\n"
+    return f"you$ comity coalition show\nCoalition study: epoch {epoch}, established.\n"
 
 
 class Desk:
@@ -171,7 +173,7 @@ class Story:
         while re.search("PROPOSAL|DRAFT", step.command) and "DRAFT" not in words:
             wait.pause(f"no proposal reaches {desk.home.name}")
             words |= desk.proposal()
-        chosen = re.search(r"epoch (\d+), founded", " ".join(step.shown))
+        chosen = re.search(r"epoch (\d+), established", " ".join(step.shown))
         while chosen and desk.organization.comity("node", "status")["epoch"] < int(chosen[1]):
             # This takes the nodes less time than to show all rules again and again.
             wait.pause(f"epoch {chosen[1]} is not chosen")

@@ -21,18 +21,18 @@ NEWCOMER = Path(__file__).with_name("newcomer.md")
 ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \|$", re.MULTILINE)
 TEMPLATE = ("--taxonomy", "site/taxonomy.toml", "--policy", "site/policy.toml")
 EXPLAIN_THEMSELVES = {
-    "there is a node in this directory already",
+    "this directory already contains a node",
     "is not a node directory",
-    "is the address of",
-    "is a member already",
-    "there is nothing to merge",
-    "is not a fingerprint",
-    "the key that signs is no key of",
-    "belongs to no coalition yet",
-    "cannot listen on",
-    "no Comity node listens on",
+    "is also the address of",
+    "is already a member",
+    "two different files are required to merge",
+    "Invalid fingerprint",
+    "doesn't list this signing key for",
+    "is not in a coalition yet",
+    "Cannot listen on",
+    "No Comity node is listening on",
 }
-OF_A_RUNNING_NODE = {"this node has no automation credential", "this node has no record of how"}
+OF_A_RUNNING_NODE = {"has no automation credential", "has no materialization record for"}
 """Said by a node that runs, as `newcomer.md` shows."""
 
 
@@ -45,7 +45,7 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def quoted() -> set[str]:
     """What the page quotes: the first column of the table of what can go wrong."""
-    return set(ROW.findall(PAGE.read_text().split("## If something goes wrong")[1]))
+    return set(ROW.findall(PAGE.read_text().split("## Troubleshooting")[1]))
 
 
 def test_every_mistake_of_the_page_is_said_so(place: Path) -> None:
@@ -134,6 +134,6 @@ class NeverStarted:
 
 
 def test_who_has_waited_in_vain_is_not_told_to_type_the_same_again() -> None:
-    with pytest.raises(NodeStartingError, match="not reached within 0 s: the node is starting") as raised:
+    with pytest.raises(NodeStartingError, match="Timed out after 0 seconds: the node is starting") as raised:
         node_status.awaited_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
     assert "--until" not in raised.value.hint

@@ -40,7 +40,7 @@ clinic$ comity lineage export partner_export --coalition study --out export.bund
 institute$ comity coalition roots --coalition study --out study-roots.toml
 institute$ comity verify export.bundle --roots study-roots.toml
 Level: re-judged
-clinic.example/partner_export is also made from data outside of this coalition.
+clinic.example/partner_export is also derived from data outside this coalition.
 clinic$ comity lineage show partner_export --coalition study
 clinic.example/partner_export
 clinic.example/patients
@@ -60,7 +60,7 @@ institute.example
 registry
 study
 clinic$ comity transition publish --coalition study --type cross --to SECOND --asset institute.example/partner_export
-institute$ comity coalition leave --coalition registry --at-once
+institute$ comity coalition leave --coalition registry --immediately
 has left registry.
 ```
 """
@@ -130,7 +130,7 @@ def test_organizations_do_what_the_pages_say() -> None:
 
         # The registry joins the first study, too, with the node that it has from `comity init`.
         you = who["registry"]
-        you.type("comity coalition leave --coalition registry --at-once")
+        you.type("comity coalition leave --coalition registry --immediately")
         you.close()
         (place / "mail/later").mkdir()
         Admission(you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later").follow()

@@ -49,8 +49,9 @@ def test_the_examples_give_what_the_pages_show(tmp_path, monkeypatch):
         ):
             cells = re.split("  +", line)[:-1]
             assert saved[: len(cells)] == cells
-        pooling, verifying = proving.splitlines()
+        pooling, verifying, verdict = proving.splitlines()
         printed = command_line.comity(*shlex.split(pooling)[2:], "--home", institute.home).output
-        command_line.comity(*shlex.split(verifying.replace("FINGERPRINT", printed.split()[-1]))[2:])
+        arguments = shlex.split(verifying.replace("FINGERPRINT", printed.split()[-1]))[2:]
+        assert verdict in command_line.comity(*arguments).output
         assert "visits_low" in Path("visits-by-sex.csv").read_text()
         assert list(run_script("pool.md", institute, monkeypatch)["wards"].ward) == ["cardiology", "icu"]
