@@ -57,7 +57,7 @@ you$ comity intent explain --asset enrolment --purpose survival_study \
     --input clinic-north.example/released --input clinic-south.example/released
 execute
 you$ comity lineage show clinic-north.example/released
-from internal data, by the word of clinic-north.example
+derived from internal data, according to clinic-north.example
 you$ mkdir dagster
 you$ dagster asset materialize --select enrolment -f definitions.py
 you$ comity decision list

@@ -102,7 +102,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     for phrase in (
         "defs = govern(defs)",
         "with one vote (quorum 1): clinic.example execute",
-        "which are not in its `keep` allowlist: diagnosis",
+        "was written without the following columns",
         "only the columns in the `keep` allowlist are exported",
         "released is shared with institute.example",
         "step saw only the columns `sex days`",

@@ -10,7 +10,8 @@ import pytest
 from neighbours import ROOT, conda_environment
 
 VERSIONS = re.findall(
-    r"oldest tested PostgreSQL is (\d+), and the newest is (\d+)", (ROOT / "docs/warehouses.md").read_text()
+    r"oldest tested PostgreSQL version is (\d+), and the newest is (\d+)",
+    (ROOT / "docs/warehouses.md").read_text(),
 )[0]
 TESTS = (
     "tests/steps/engines",

@@ -209,7 +209,7 @@ def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node
         return materialize(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
 
     message = refusal(made("listed"))[1]
-    assert "The step was not started" in message
+    assert "Cannot start materializing" in message
     assert "in sqlite3" in message
     assert refusal(made("own", unbound_writes="refuse"))[0] == "output_not_bound"
     assert made("own").success
@@ -324,7 +324,8 @@ def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_
     assert run(node, duck, asset).success
     said = shown(node, "listed/shown", tmp_path)
     for name, text in said.items():
-        assert "but did not write it. The record includes its column names and content hash." in text, name
+        assert "but did not write it. The record includes" in text, name
+        assert "column names and content hash." in text, name
         assert "withh" not in text.lower() or name in ("json", "audit"), name
     assert (
         "does not allow the column email, and Comity confirmed that the table does not contain it"

@@ -135,10 +135,7 @@ async def test_older_rows_of_a_store_have_not_met_the_newest_list(place: Path, *
         # Without a number of rows, not even the first version is known to have only new ones.
         assert (await run(*parts)).success == is_counted
         assert (await run(withdrawals(2))).success
-        assert (
-            "cannot check whether the existing rows satisfy"
-            in failure(await run(*parts), "listed_history")[0]
-        )
+        assert "keeps rows from earlier runs" in failure(await run(*parts), "listed_history")[0]
         assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")
 
 
@@ -171,7 +168,7 @@ async def test_older_rows_of_a_model_have_not_met_the_newest_list(
             "history",
             "wards",
         }
-        assert "cannot check whether the existing rows satisfy" in " ".join(
+        assert "keeps rows from earlier runs" in " ".join(
             (await typed(home, "why", "listed_history")).split()
         )
         assert "may contain rows from earlier runs" in await typed(home, "lineage", "show", "history")

@@ -114,7 +114,7 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
     patients = dg.asset(name="patients")(lung)
     govern(dg.Definitions([patients]), purpose="survival_study", wait_max_s=0.2)
     text, _ = failure(dg.materialize([patients], raise_on_error=False), "patients")
-    assert "did not become available within 0.2 s" in text
+    assert "did not start within 0.2 s" in text
     assert "Waiting up to 0.2 s for the node:" in capfd.readouterr().err
     assert not asked
     # A wrong address is not left to the first step.

@@ -122,7 +122,7 @@ def test_groups_that_nobody_can_look_at_are_not_recorded(node: FakeNode, own: Ow
     small = TermForm("min_group_rows", {"column": "inst", "rows": 2})
     node.decisions["released"] = restricted(COLUMNS, small)
     result = materialize(node, writing(own, frame()), resources=own.resources())
-    assert "Cannot start materializing" in failure(result, "released")[0]
+    assert "The step was not started" in failure(result, "released")[0]
     frame().to_parquet(own.scratch)
     untyped = dg.asset(name="released")(lambda: WrittenFile(own.scratch))
     text, _ = failure(materialize(node, untyped, resources=own.resources()), "released")

@@ -211,7 +211,7 @@ def test_a_writer_whose_bytes_are_gone_is_told(kept: Kept) -> None:
     kept.make(1)
     staged = kept.stage(2)
     kept.storage.discard(staged)
-    with pytest.raises(FileError, match="no longer exists"):
+    with pytest.raises(FileError, match=r"The staged data for .* no longer"):
         kept.storage.promote(RELEASED, staged, sidecar(2))
     assert kept.there() == 1
 
