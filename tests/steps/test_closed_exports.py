@@ -461,7 +461,7 @@ def test_an_export_goes_on_after_its_receiver_has_taken_the_file(node):
 
 def test_the_group_of_an_asset_is_a_sign(node):
     sent = []
-    assert "no policy entry says" in shipping(node, "wards", sent, name="grouped", group_name="exports")
+    assert "but no policy entry" in shipping(node, "wards", sent, name="grouped", group_name="exports")
     assert not sent
 
 

@@ -88,7 +88,10 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
 def test_a_new_class_of_an_input_stops_the_step_that_would_drop_it(north):
     north.make("patients")
     edit("patients", 'column_classes = { personal = ["name"] }')
-    assert "more input columns as personal" in ask(north, "partner_export", "patients").causes[0].message
+    assert (
+        "more input columns that have class personal"
+        in ask(north, "partner_export", "patients").causes[0].message
+    )
     assert ask(north, "partner_exports", "patients").permit
 
 

@@ -195,7 +195,7 @@ def test_the_check_skips_a_renamed_export_until_its_old_name_runs_again(project,
     for name in (old, "renamed"):
         project.publish({f"*/{name}": 'outgoing\nkeep = ["ward"]\nwithhold = ["email"]'})
         project.write(name)
-    assert f"retired): {old}." in project.node.says(*project.review, "--check")
+    assert f"retired: {old}." in project.node.says(*project.review, "--check")
     with pytest.raises(comity.StepError):
         project.write(old)
     assert f"Undecided: {old}." in project.node.says(*project.review, "--check", status=1)

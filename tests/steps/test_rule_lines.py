@@ -390,7 +390,7 @@ def test_the_log_calls_no_dropped_column_masked(north, caplog):
         ('mask = ["email"]\nwithout_flagged = ["class:personal"]', "a row filter uses"),
         ('mask = ["*email"]', "is a wildcard"),
         ('generalize = { born = "yaer" }', "did you mean year"),
-        ("generalize = { born = {} }", "either"),
+        ("generalize = { born = {} }", "exactly one of"),
         ('mask = ["a"]\ndrop = ["A"]', "Remove it from one of the two"),
         ('min_group = { by = "a", szie = 5 }', "did you mean size"),
         ('drop = ["class:\\"x"]', "not a valid class"),

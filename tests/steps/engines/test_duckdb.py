@@ -222,7 +222,7 @@ def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
 @pytest.mark.quick
 def test_the_labels_of_a_withheld_column_count_as_its_values(db):
     db.execute("create table t (id int, v enum('ada@mail.example'))")
-    fails(UnwritableError, "enumerates its values", db, "select 1 as id, 'a' as v", ONLY_ID)
+    fails(UnwritableError, "has an enumerated type", db, "select 1 as id, 'a' as v", ONLY_ID)
     with pytest.raises(UnwritableError, match="enumerates its values"):
         require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
 

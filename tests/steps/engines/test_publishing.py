@@ -132,7 +132,7 @@ def test_partitions_replace_their_own_rows(warehouse):
         write(3, "a", "ab")
     assert warehouse.rows("wards") == [(1, "a"), (1, "a"), (2, "b")]
     assert write(1, "a", "aa")["a"] == first["a"]
-    assert "the partition column" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
+    assert "partition column" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
 
 
 def test_a_partition_with_pseudonyms_leaves_the_other_partitions(warehouse):

@@ -251,7 +251,7 @@ def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
         ).defs
     )
     assert result.success != is_reviewed
-    assert result.success or "ward/sql/visits.sql was modified" in str(failure(result, "visits"))
+    assert result.success or "ward/sql/visits.sql changed while" in str(failure(result, "visits"))
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -267,7 +268,7 @@ def test_a_count_that_is_listed_in_other_letters_may_not_be_missing() -> None:
 def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:
     found = results(CHECKING, "", ({"id": ["a"]}, permit("id", BY_WARD)), tmp_path)
     assert found.pop("dbt") == ["id"]
-    assert all("Comity cannot" in str(each) for each in found.values())
+    assert all(re.search("Comity cannot (check|verify)", str(each)) for each in found.values())
 
 
 @pytest.mark.slow
