@@ -36,10 +36,27 @@ NAMED_BY_RELEASES = (
     *("runbooks/no-quorum", "runbooks/node-down", "runbooks/version-wrong"),
 )
 """Pages that messages, generated files and deploy/ of released versions name."""
+RELEASED_ANCHORS = {
+    "operate.md": ("run-dagster-as-a-separate-user",),
+    "recovery.md": ("restore", "lost-key", "stolen-key"),
+    "troubleshooting.md": (
+        *("node-is-down", "no-quorum", "step-is-deferred", "member-is-unreachable", "member-is-behind"),
+        *("clock-is-wrong", "version-is-invalidated", "certificate-expires", "credential-expires"),
+        *("something-else-expires", "log-is-not-witnessed", "disk-was-set-back"),
+        *("member-contradicted-itself", "disk-is-filling"),
+    ),
+}
+"""Anchors that messages and alerts in released versions link to. Keep a renamed one as an `<a id>`."""
 DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*\d)[0-9a-f]{7,8}\b(?!\.\.\.)")
 
 
 NAVIGATION, REDIRECTS = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").split("redirect_maps:")
+
+
+def has_anchor(page: str, anchor: str) -> bool:
+    """Return whether a page of the manual has a heading or an `<a id>` with this anchor."""
+    text = (DOCS / page).read_text(encoding="utf-8")
+    return f'<a id="{anchor}"></a>' in text or f"#-{anchor}\n" in text.lower().replace(" ", "-")
 
 
 @pytest.mark.slow
@@ -62,6 +79,11 @@ def test_addresses_that_releases_name_lead_somewhere() -> None:
     assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
 
 
+@pytest.mark.parametrize("page", RELEASED_ANCHORS)
+def test_anchors_linked_from_released_versions_exist(page: str) -> None:
+    assert [anchor for anchor in RELEASED_ANCHORS[page] if not has_anchor(page, anchor)] == []
+
+
 @pytest.mark.slow
 def test_the_product_names_only_pages_and_headings_of_today() -> None:
     folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
@@ -75,8 +97,7 @@ def test_the_product_names_only_pages_and_headings_of_today() -> None:
     assert ("troubleshooting.md", "no-quorum") in named
     for name, heading in named:
         assert (DOCS / name).is_file(), name
-        text = (DOCS / name).read_text(encoding="utf-8").lower().replace(" ", "-")
-        assert not heading or f"#-{heading}\n" in text, f"{name}#{heading}"
+        assert not heading or has_anchor(name, heading), f"{name}#{heading}"
 
 
 def test_the_manual_keeps_no_diary() -> None:

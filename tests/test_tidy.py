@@ -219,10 +219,11 @@ def without_code_blocks(text: str) -> str:
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """Return the fragments that headings of a page answer to, in GitHub's spelling."""
+    """Return a page's link targets: its headings, in GitHub's spelling, and its `<a id>` anchors."""
     text = without_code_blocks(page.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ +(.*?) *$", text, re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    explicit = set(re.findall(r'<a id="([^"]+)"></a>', text))
+    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def dead_links(page: Path, text: str) -> Iterator[str]:

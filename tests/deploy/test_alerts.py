@@ -46,10 +46,10 @@ def series_named() -> set[str]:
     return names | PROMETHEUS_OWN
 
 
-def sections() -> dict[str, str]:
-    """The sections of the page, by their anchor."""
-    _, *parts = PAGE.split("\n## ")
-    return {part.partition("\n")[0].lower().replace(" ", "-"): part for part in parts}
+def section_anchors() -> set[str]:
+    """Return one anchor per section: the `<a id>` above its heading if there is one, or else the heading's."""
+    headings = re.findall(r'^(?:<a id="([a-z-]+)"></a>\n)?## (.+)$', PAGE, re.MULTILINE)
+    return {explicit or heading.lower().replace(" ", "-") for explicit, heading in headings}
 
 
 def runbook(rule: str) -> str:
@@ -88,7 +88,7 @@ def test_every_alert_says_how_much_it_hurts_and_which_page_helps() -> None:
         assert re.search(r"^ +severity: (page|ticket)$", rule, re.MULTILINE), name
         assert re.search(r"^ +summary: \"[^\"]+\.\"$", rule, re.MULTILINE), name
         assert re.search(rf"\| `{name}` \| \[[^]]+\]\(#{runbook(rule)}\) \|", PAGE), name
-    assert {runbook(rule) for rule in rules().values()} == set(sections())
+    assert {runbook(rule) for rule in rules().values()} == section_anchors()
 
 
 def test_the_page_says_what_to_do_by_commands_that_exist() -> None:

@@ -20,7 +20,9 @@ def section(heading: str) -> str:
     return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
-@pytest.mark.parametrize("heading", ["Back up", "Restore", "Disk was set back", "Lost key", "Stolen key"])
+@pytest.mark.parametrize(
+    "heading", ["Back up", "Restore", "Disk was reverted to an earlier state", "Lost key", "Stolen key"]
+)
 def test_each_loss_has_commands_that_exist(heading: str) -> None:
     assert commands_in(section(heading))
     assert problems_in(section(heading)) == []
@@ -46,4 +48,4 @@ def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
         assert "comity node restore --confirm" not in run(doctor)
         new.key("node").unlink()
         run(commands_in(section("Lost key"))[-1], "--home", new.path)
-        assert "WRONG" not in run(doctor)
+        assert "ERROR" not in run(doctor)

@@ -58,7 +58,7 @@ async def test_the_commands_of_the_page(place: Path, monkeypatch: pytest.MonkeyP
         with pytest.raises(TokenWrongError):
             await trio.to_thread.run_sync(client.partner_assets)
         said = await trio.to_thread.run_sync(lambda: comity("worker", "check", status=2))
-        assert "the worker's token is missing, unknown or revoked" in said.errors
+        assert "The worker token is missing, invalid, or revoked" in said.errors
 
 
 def test_the_settings_of_the_page_are_settings() -> None:
