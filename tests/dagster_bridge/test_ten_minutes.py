@@ -9,7 +9,7 @@ import pytest
 
 from example_project import QUICKSTART
 from quick_terminal import QuickTerminal
-from transcripts import Written, steps_of
+from transcripts import Typed, Written, steps_of
 
 pytestmark = pytest.mark.slow
 
@@ -51,3 +51,18 @@ def test_from_a_project_to_a_governed_one(place: Path) -> None:
         terminal.type("comity node stop")
         terminal.close()
     assert tables == [["email", "ward", "days"]]
+
+
+def test_readme_example_matches_the_quickstart() -> None:
+    readme, quickstart = (QUICKSTART.parents[1] / "README.md").read_text(), QUICKSTART.read_text()
+    project, entry = (
+        re.findall(rf"^```{language}\n.*?^```$", quickstart, re.MULTILINE | re.DOTALL)[0]
+        for language in ("python", "toml")
+    )
+    assert project in readme
+    assert entry in readme
+    tested = {step.command: step.shown for step in steps_of(quickstart) if isinstance(step, Typed)}
+    (session,) = re.findall(r"^```console\n.*?^```$", readme, re.MULTILINE | re.DOTALL)
+    for step in steps_of(session):
+        assert isinstance(step, Typed)
+        step.require_shown("\n".join(tested[step.command]))
