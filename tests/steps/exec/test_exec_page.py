@@ -99,7 +99,7 @@ def test_the_example_of_the_page_under_a_real_node(place: Path) -> None:
         work = Work(place, node.home, pd.DataFrame(rows), first="")
         # What was laid there by hand is no governed input.
         shutil.copy(work.folder / "source.csv", work.folder / "data/patients.csv")
-        assert "no record of how" in trio.run(work.run, EXPORT, 1).errors
+        assert "no materialization record for" in trio.run(work.run, EXPORT, 1).errors
         for step in TYPED[:3]:
             done = trio.run(work.run, step.command)
             step.require_shown(done.output + done.errors)
@@ -121,7 +121,7 @@ async def test_what_the_page_says_is_not_made(place: Path) -> None:
         plan = PURPOSE + FILES["import.toml"]
         (work.folder / "others.toml").write_text(plan.replace('asset = "patients"', 'asset = "others"'))
         refused = await work.run(f"comity exec --intent others.toml -- {copy}", status=2)
-        assert f"this file is {NORTH}/patients" in refused.errors
+        assert f"this file contains {NORTH}/patients" in refused.errors
         # If Comity may not restrict the output, it could not count the groups by a withheld column.
         (work.folder / "export.toml").write_text(
             f'{PURPOSE}{FILES["export.toml"]}beyond_permit = "discard"\n'
@@ -168,7 +168,7 @@ async def test_a_script_reads_what_dagster_made_once_its_owner_allows_it(place: 
         causes = {cause["code"]: cause["parameters"] for cause in json.loads(deferred.output)["causes"]}
         assert causes["trust_slope"]["input"] == f"{NORTH}/patients"
         why = await work.run("comity why night-1")
-        shown = f"comity transition publish --asset {NORTH}/partner_export --type trust --tier-to 0"
+        shown = f"comity transition publish --asset {NORTH}/partner_export --type trust --min-tier 0"
         assert sorted(shown.split()) == sorted(allow.split())
         assert shown in why.output
         await work.run(allow)
@@ -183,4 +183,4 @@ async def test_a_purpose_that_no_rule_names_is_said_before_anything_is_decided(p
         assert "warning" not in (await trio.to_thread.run_sync(bench.run)).errors
         bench.intent.write_text(INTENT.replace("survival_study", "survival_studdy"))
         said = (await trio.to_thread.run_sync(bench.run)).errors
-        assert "the purpose 'survival_studdy'; there are survival_study, care" in said.splitlines()[0]
+        assert re.search(r"'survival_studdy'.* known purposes: survival_study, care", said.splitlines()[0])
