@@ -157,9 +157,9 @@ def test_nobody_signs_rules_that_the_file_lacks(place: Path, homes: dict[str, Ho
     write_coalition(file, less)
     before = file.read_bytes()
     said = comity("coalition", "sign", file, "--home", homes[SOUTH].path, status=2)
-    assert "co.toml: The draft cannot be reviewed, because the file is missing the policy" in said.errors
+    assert "co.toml: The draft cannot be reviewed, because the file is missing policy " in said.errors
     assert file.read_bytes() == before
-    assert "Cannot show the policy" in comity("coalition", "show", file).output
+    assert "Cannot show policy " in comity("coalition", "show", file).output
 
 
 # What is drafted

@@ -165,7 +165,7 @@ def test_differences_are_warnings_that_say_what_to_change(place: Path) -> None:
         "classified as health in dbt, but as "
         "personal/web in this policy [dbt_class_differs] (use health in this entry, or correct the dbt project)\n"
     ) in said
-    assert f"Compared 2 tables from the dbt project, treated as assets of {NORTH}." in said
+    assert f"Compared 2 tables from the dbt project, treated as assets that belong to {NORTH}." in said
     assert (
         "model.shop.orders is classified as health in dbt, but as other in this policy"
         in comity(*words).output
@@ -185,7 +185,7 @@ def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
     ):
         manifest.write_text(text)
         said = comity(*words, status=2).errors
-        assert f"{manifest}: " in said
+        assert str(manifest) in said
         assert problem in said
     manifest.unlink()
     assert f"Run `dbt parse` in {place}/shop" in comity(*words, status=2).errors

@@ -259,7 +259,10 @@ def test_rules_alone_are_explained_and_are_no_policy(place: Path) -> None:
         'forbid (principal, action == Action::"materialize", resource);'
     )
     said = comity("policy", "lint", rules).output
-    assert "small, for its assets: filter out groups with fewer than 3 rows, grouped by `rows_by`;" in said
+    assert (
+        "small, for the assets it matches: filter out groups with fewer than 3 rows, grouped by `rows_by`;"
+        in said
+    )
     with pytest.raises(ConfigError, match="contains only Cedar rules"):
         read_policy(rules)
 

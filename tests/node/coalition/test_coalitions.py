@@ -332,7 +332,7 @@ def test_a_home_that_is_named_otherwise_does_not_join(file, homes, place: Path) 
 
 def test_joining_needs_a_right_clock(file, homes) -> None:
     for wrong in (NOW - 400 * DAY_S, NOW + 400 * DAY_S):
-        with pytest.raises(ConfigError, match=r"this machine's (time|clock)"):
+        with pytest.raises(ConfigError, match=r"this machine's clock|the time on this machine"):
             require_joinable(file, card_of(homes[NORTH]), wrong)
 
 

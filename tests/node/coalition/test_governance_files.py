@@ -121,7 +121,7 @@ def test_a_wrong_taxonomy_names_line_and_key(site: Path, text: str, said: str) -
 
 
 POLICY_ERRORS = [
-    ("", "rules: required key is missing"),
+    ("", "rules: this key is missing"),
     ('rule = "policy.cedar"\n', ":1: rule: unknown key; did you mean rules?"),
     ('rules = "policy.cedar"\nweight_min = -1\n', ":2: weight_min: expected an integer from 0 to 1000000"),
     ('rules = "policy.cedar"\n[[assets]]\npatern = "*/x"\n', "did you mean pattern?"),

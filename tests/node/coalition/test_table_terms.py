@@ -70,7 +70,7 @@ def test_a_policy_needs_only_tables():
         ("[0, 1]", '[0, "1"]', "the same type"),
         ("\nage", "\ndied", ":7:.*two possible values"),
         ("from", "form", ":7:.*did you mean from"),
-        ("50", "0", "ascend"),
+        ("50", "0", "`to` must be greater than `from`"),
         ("50", "0.001", "wider bins"),
         ("0.1", "200", ":8:.*ascend"),
         ("0.1", "nan", "18 digits"),

@@ -193,7 +193,7 @@ def an_output_is_left_out(north, work, ann) -> None:
     assert [each["asset"] for each in row["assets"]] == [f"{NORTH}/ward/letters"]
     assert f"comity code review {NORTH}/ward/letters --key" in north.says("waiting")
     said = north.says("why", "ward/letters", status=None)
-    assert ("is deferred" in said, ": not included, " in said, "refuse" in said) == (True, True, False)
+    assert ("is deferred" in said, ": not included (" in said, "refuse" in said) == (True, True, False)
     work.sign(ann, "review", "ward/*")
     assert all(row["intent"] for row in north.comity("waiting"))
 

@@ -158,10 +158,12 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     assert ("another coalition" in said, "because" in said, "[" in said) == (True, False, False)
     # Each coalition drops one column. One line above their parts has both.
     first, second, *_ = north.says("why", "released").splitlines()
-    assert first.startswith(f"{NORTH}/released was written without the columns email, ward: the rule ")
+    assert first.startswith(f"{NORTH}/released was written without the columns email, ward: personal_column")
     assert second == "== home =="
     said = north.says("why", "released", "--column", "email")
-    assert said.startswith(f"The permit for {NORTH}/released does not allow the column email: the rule ")
+    assert said.startswith(
+        f"The permit for {NORTH}/released does not allow the column email: personal_column"
+    )
     assert "no rule drops it" not in said
 
 

@@ -83,7 +83,7 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
         lambda: north.bridge.step(begun.intent),
         lambda: north.read("summary"),
     ):
-        with pytest.raises(NodeError, match=r"study .*is unavailable"):
+        with pytest.raises(NodeError, match=r"study.* is unavailable"):
             call()
     assert "*/released" in north.bridge.governed_assets().patterns
     assert "its records are missing from the results" in north.says("uses", "secret_patients")

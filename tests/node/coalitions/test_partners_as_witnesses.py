@@ -143,4 +143,4 @@ def test_a_report_is_green_only_if_the_partners_have_cosigned_for_it(here):
     sql(stores(north)[0], "DELETE FROM witnessed")
     assert "does not include that witness's key" in exceptions("hidden")
     sql(stores(north)[0], "DELETE FROM checkpoints")
-    assert "The partners did not cosign for this report" in exceptions("gone")
+    assert "Partners did not cosign for this report" in exceptions("gone")

@@ -112,9 +112,7 @@ def see_a_result_wait(north: Member, version: str) -> None:
 def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     clinic(here, north, institute)
-    patients = (
-        f"<patients>: <personal> data of {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
-    )
+    patients = f"<patients>: <personal> data owned by {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
 
     # Letters are no table, so the records of the input have to tell.
     ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))

@@ -101,7 +101,7 @@ def test_a_home_too_deep_for_its_socket_is_refused_before_it_is_made(tmp_path: P
 
 def test_a_home_that_cannot_be_made_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="could not be created"):
+    with pytest.raises(ConfigError, match="Can't create the node directory"):
         Home(tmp_path / "file" / "home").create()
 
 

@@ -131,7 +131,7 @@ def test_what_was_not_made_so_is_refused_and_leaves_nothing(
     home, file = made
     write(place / "hostile", HOSTILE[how](entries_of(file)))
     said = restored(place / "hostile", place, home, status=2)
-    assert said["error"]["message"].startswith(str(place / "hostile"))
+    assert str(place / "hostile") in said["error"]["message"]
     assert [path.name for path in place.iterdir()] == ["hostile"]
 
 

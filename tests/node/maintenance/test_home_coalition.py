@@ -146,7 +146,7 @@ def test_another_chain_changes_no_home(place: Path) -> None:
     others = found(place / "two", (NORTH, SOUTH))
     home = homes[NORTH]
     before = home.coalition.read_bytes()
-    with pytest.raises(ConfigError, match="differs from epoch 0 on this node"):
+    with pytest.raises(ConfigError, match="Epoch 0 on the node differs"):
         bring_up_to_date(home, learned_from(read_coalition(others[NORTH].coalition)))
     assert home.coalition.read_bytes() == before
 
