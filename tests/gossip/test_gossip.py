@@ -68,7 +68,7 @@ async def test_words_of_a_stranger_are_not_heard(gossiping: Road, nursery: trio.
 
 async def test_what_is_too_long_is_not_said(gossiping: Road) -> None:
     north, _ = await in_line(gossiping, "north", "south")
-    with pytest.raises(LocalProtocolError, match="16384 are allowed"):
+    with pytest.raises(LocalProtocolError, match="the limit is 16384"):
         port(north).publish(b"x" * (NOTICE_BYTES_MAX + 1))
 
 

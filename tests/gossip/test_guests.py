@@ -82,7 +82,7 @@ async def test_a_guest_is_answered_until_the_invitation_ends(
     large = bytes(range(256)) * 5_000
     async with invitation.visit() as ask:
         assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
-        with pytest.raises(VisitError, match="without an answer"):
+        with pytest.raises(VisitError, match="without responding"):
             await ask(b"fail", timeout_s=DEADLINE_S)
         assert await ask(b"", timeout_s=DEADLINE_S) == b""
         invitation.scope.cancel()

@@ -95,5 +95,5 @@ async def test_each_coalition_gossips_and_no_peer_learns_of_another(nursery: tri
 
     # A member of one coalition that asks for the gossip of the other is turned away.
     stranger = nodes["south", SECOND].for_coalition(FIRST, answering(b""))
-    with pytest.raises(TransportError, match="does not count this node"):
+    with pytest.raises(TransportError, match="does not recognize this node"):
         await stranger.gossip.host.new_stream(peer_id_of(key_of("hub")), PROTOCOLS)

@@ -475,7 +475,7 @@ async def test_stopping_is_quick_with_a_peer_that_does_not_read(noise: Road, nur
 async def test_a_port_in_use_is_an_error(noise: Road) -> None:
     north = await noise.start("north", echo)
     second = Libp2pTransport(seed_of("south"), north.peer.addresses, echo, Random(1))
-    with trio.fail_after(DEADLINE_S), pytest.raises(ConfigError, match="cannot listen on"):
+    with trio.fail_after(DEADLINE_S), pytest.raises(ConfigError, match="Cannot listen on"):
         await second.run()
 
 

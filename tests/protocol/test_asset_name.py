@@ -78,7 +78,7 @@ def test_a_pattern_is_completed_like_a_name(text: str, domains: tuple[str, ...],
     [("monthly*", OWN), (f"{PARTNER}/", OWN), ("", OWN), ("fä.x/y", OWN), ("released", "")],
 )
 def test_an_invalid_pattern_is_refused(text: str, member: str) -> None:
-    with pytest.raises(ConfigError, match="is not a pattern"):
+    with pytest.raises(ConfigError, match="Invalid asset pattern"):
         whole_pattern(text, member=member)
 
 

@@ -53,15 +53,15 @@ def test_a_bundle_is_read_as_it_was_written() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"records": OTHERS[::-1]}, "records are not in the order"),
-        ({"records": (OTHERS[0], OTHERS[0])}, "records are not in the order"),
+        ({"records": OTHERS[::-1]}, "records must be sorted"),
+        ({"records": (OTHERS[0], OTHERS[0])}, "records must be sorted"),
         (
             {"targets": tuple(sorted((digest("a"), digest("b")), reverse=True))},
-            "targets are not in the order",
+            "targets must be sorted",
         ),
-        ({"targets": (digest("a"), digest("a"))}, "targets are not in the order"),
-        ({"epochs": (RECORDS["vote"],)}, "no epoch stands among the epochs"),
-        ({"records": (GENESIS,)}, "an epoch stands among the records"),
+        ({"targets": (digest("a"), digest("a"))}, "targets must be sorted"),
+        ({"epochs": (RECORDS["vote"],)}, "contains a record that is not an epoch"),
+        ({"records": (GENESIS,)}, "list of records contains an epoch"),
         ({"targets": ()}, "not a BundleForm"),
         ({"epochs": ()}, "not a BundleForm"),
     ],
@@ -95,7 +95,7 @@ def test_more_records_than_items_of_an_intent_fit() -> None:
     with pytest.raises(DecodeError, match="record 0: "):
         decode_bundle(encode(value))
     value["records"] = [b""] * 100_001
-    with pytest.raises(DecodeError, match="an array of 100001"):
+    with pytest.raises(DecodeError, match="an array has 100001"):
         decode_bundle(encode(value))
 
 

@@ -178,7 +178,7 @@ def test_a_text_is_bounded_in_bytes() -> None:
 def test_the_whole_is_bounded() -> None:
     data = encode(b"x" * 100)
     assert decode_value(data, len(data)) == b"x" * 100
-    with pytest.raises(DecodeError, match="at most"):
+    with pytest.raises(DecodeError, match="bytes, but the limit is"):
         decode_value(data, len(data) - 1)
 
 
@@ -231,7 +231,7 @@ def test_an_empty_optional_field_is_absent() -> None:
     ids=repr,
 )
 def test_a_field_that_is_written_although_it_is_empty_is_rejected(extra: dict[str, Any]) -> None:
-    with pytest.raises(DecodeError, match="although it is empty"):
+    with pytest.raises(DecodeError, match=r"the empty field .* must be omitted"):
         decode(spelled(size=3, **extra), Outer, MIB)
 
 

@@ -82,7 +82,7 @@ def test_a_body_that_the_header_does_not_commit_to_is_rejected() -> None:
     assert vote.body_bytes is not None
     changed = bytes([vote.body_bytes[0] ^ 1]) + vote.body_bytes[1:]
     for body in (changed, vote.body_bytes + b"\x00", vote.body_bytes[:-1], RECORDS["ask"].body_bytes):
-        with pytest.raises(DecodeError, match="not the one that the header commits to"):
+        with pytest.raises(DecodeError, match="body does not match the digest and size"):
             assemble(vote.header_bytes, body, vote.signatures)
 
 
@@ -90,7 +90,7 @@ def test_the_size_counts_too() -> None:
     body = b"\x80"
     header = NODE.header("vote", body)
     header = msgspec.structs.replace(header, body=msgspec.structs.replace(header.body, size=2))
-    with pytest.raises(DecodeError, match="commits to"):
+    with pytest.raises(DecodeError, match="body does not match the digest and size"):
         assemble(encode_header(header), body, SOME)
 
 
@@ -105,10 +105,10 @@ def test_an_erased_body_leaves_the_record_standing_in_the_execution_log_only(kin
         assert erased.id == record.id
         assert erased.body_bytes is None
         assert erased.header.governance == record.header.governance
-        with pytest.raises(DecodeError, match="absent"):
+        with pytest.raises(DecodeError, match="has no body"):
             decode_body(erased)
     else:
-        with pytest.raises(DecodeError, match="lost its body"):
+        with pytest.raises(DecodeError, match=r"the body of this \w+ record is missing"):
             decode_record(encode(without))
 
 
@@ -129,7 +129,7 @@ def test_a_body_of_another_form_is_rejected() -> None:
 
 def test_a_vote_has_its_own_smaller_bound() -> None:
     body = b"\x00" * (VOTE_BYTES_MAX + 1)
-    with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes where at most {VOTE_BYTES_MAX}"):
+    with pytest.raises(DecodeError, match=f"{VOTE_BYTES_MAX + 1} bytes, but the limit is {VOTE_BYTES_MAX}"):
         decode_body(assemble(encode_header(NODE.header("vote", body)), body, SOME))
     with pytest.raises(DecodeError, match="malformed"):
         decode_body(assemble(encode_header(NODE.header("permit", body)), body, SOME))
@@ -142,7 +142,7 @@ def test_signatures_stand_in_the_order_of_their_keys() -> None:
     genesis = RECORDS["epoch"]
     assert len(genesis.signatures) == 2
     for signatures in (genesis.signatures[::-1], genesis.signatures[:1] * 2, ()):
-        with pytest.raises(DecodeError, match="signatures are not sorted"):
+        with pytest.raises(DecodeError, match="signatures must be present and sorted"):
             assemble(genesis.header_bytes, genesis.body_bytes, signatures)
 
 
@@ -232,11 +232,11 @@ def test_lists_of_ids_are_sorted_and_unique(field: str) -> None:
 
 def test_an_outcome_stands_where_the_kind_has_one() -> None:
     assert assembled("observation", outcome="failed").kind.is_adverse("failed")
-    with pytest.raises(DecodeError, match="says its outcome"):
+    with pytest.raises(DecodeError, match="missing its outcome"):
         assembled("observation")
-    with pytest.raises(DecodeError, match="no outcome"):
+    with pytest.raises(DecodeError, match="not a valid outcome"):
         assembled("observation", outcome="promoted")
-    with pytest.raises(DecodeError, match="no outcome"):
+    with pytest.raises(DecodeError, match="not a valid outcome"):
         assembled("vote", outcome="passed")
 
 
@@ -249,7 +249,7 @@ def test_the_governance_state_stands_on_an_actuation_only() -> None:
 
 
 def test_an_unknown_kind_is_rejected() -> None:
-    with pytest.raises(DecodeError, match="unknown kind"):
+    with pytest.raises(DecodeError, match="unknown record kind"):
         assembled("decree")
 
 
@@ -269,7 +269,7 @@ def test_what_a_reader_does_not_know_is_kept_and_signed() -> None:
 
 
 def test_header_and_body_are_bounded() -> None:
-    with pytest.raises(DecodeError, match=f"at most {HEADER_BYTES_MAX}"):
+    with pytest.raises(DecodeError, match=f"the limit is {HEADER_BYTES_MAX}"):
         assemble(b"\x00" * (HEADER_BYTES_MAX + 1), b"", SOME)
     header: Any = decode_value(encode_header(NODE.header("vote", b"\x80")), HEADER_BYTES_MAX)
     header["body"] = {**header["body"], "size": BODY_BYTES_MAX + 1}

@@ -86,7 +86,7 @@ def test_what_is_no_frame_is_refused(value: Any) -> None:
 
 
 def test_a_frame_is_bounded() -> None:
-    with pytest.raises(DecodeError, match="at most"):
+    with pytest.raises(DecodeError, match="bytes, but the limit is"):
         decode_request(bytes(FRAME_BYTES_MAX + 1))
 
 

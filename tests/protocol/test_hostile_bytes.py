@@ -313,5 +313,5 @@ def test_nothing_over_its_bound_is_even_looked_at() -> None:
         (decode_bundle, BUNDLE_BYTES_MAX),
         (decode_request, FRAME_BYTES_MAX),
     ):
-        with pytest.raises(DecodeError, match="at most"):
+        with pytest.raises(DecodeError, match="but the limit is"):
             parse(bytes(size + 1))

@@ -43,7 +43,7 @@ def test_the_walk_ends_with_the_value(value: Any) -> None:
     measure(data[:-1], ITEMS_MAX)
     longest = max((len(v) for v in _arrays(value)), default=0)
     if longest:
-        with pytest.raises(DecodeError, match="an array of"):
+        with pytest.raises(DecodeError, match="an array has"):
             measure(data, longest - 1)
 
 
@@ -67,13 +67,13 @@ def test_every_value_is_counted() -> None:
     assert count(full) == VALUES_MAX
     assert decode_value(encode(full), MIB) == full
     full[-1].append(0)
-    with pytest.raises(DecodeError, match=f"more than {VALUES_MAX} values"):
+    with pytest.raises(DecodeError, match=rf"too many values \(the limit is {VALUES_MAX}\)"):
         decode_value(encode(full), MIB)
 
 
 @pytest.mark.parametrize("inner", [b"\x81\xa0", b"\x91", b"\xdc\x00\x01", b"\xde\x00\x01\xa0"])
 def test_depth_is_seen_before_it_is_built(inner: bytes) -> None:
-    with pytest.raises(DecodeError, match=f"nested deeper than {DEPTH_MAX}"):
+    with pytest.raises(DecodeError, match=f"nested more than {DEPTH_MAX} levels"):
         decode_value(inner * (DEPTH_MAX + 1) + b"\x00", MIB)
 
 

@@ -105,9 +105,9 @@ def test_extents_are_ordered_by_inclusion(
     "ranges", [((1, 0),), ((0, 1), (2, 3)), ((0, 2), (1, 3)), ((4, 5), (0, 1)), ((0, 0), (0, 0))], ids=repr
 )
 def test_a_set_of_indices_has_one_spelling(ranges: Ranges) -> None:
-    with pytest.raises(ValueError, match="ranges ascend"):
+    with pytest.raises(ValueError, match="ranges must be ascending"):
         Extent(items=ranges)
-    with pytest.raises(DecodeError, match="ranges ascend"):
+    with pytest.raises(DecodeError, match="ranges must be ascending"):
         decode(encode({"columns": [list(r) for r in ranges]}), Extent, 100)
 
 

@@ -83,10 +83,10 @@ def test_a_first_part_is_a_member_only_if_there_is_one() -> None:
     assert whole("exports.v2/daily") == "north.example/exports.v2/daily"
     assert whole("harbour/ships") == "harbour/ships"
     assert whole("**", of_everybody=True) == "*/**"
-    with pytest.raises(ConfigError, match=r"write 'south\.example/\*\*'"):
+    with pytest.raises(ConfigError, match=r"use 'south\.example/\*\*'"):
         whole("south.example")
     for wrong in ("re*", "", "/released", "**/released"):
-        with pytest.raises(ConfigError, match="is not a pattern of assets"):
+        with pytest.raises(ConfigError, match="Invalid asset pattern"):
             whole(wrong)
 
 

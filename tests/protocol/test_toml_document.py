@@ -83,20 +83,20 @@ def test_a_text_with_any_typing_error_is_read_or_named(at: int, typed: str) -> N
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        ("a = 1\nb = 'é'".encode("latin-1"), "a.toml:2: not UTF-8 text: save the file as UTF-8"),
-        (b"\xef\xbb\xbfa = 1\n\xe9", "a.toml:2: not UTF-8 text: save the file as UTF-8"),
-        ("a = 1".encode("utf-16"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),
-        ("a = 1".encode("utf-16-le"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),
-        ("a = 1".encode("utf-32-be"), "a.toml:1: not UTF-8 text: save the file as UTF-8"),
-        ("a = 1\nb = '\ud800'", "a.toml:2: not UTF-8 text: save the file as UTF-8"),
+        ("a = 1\nb = 'é'".encode("latin-1"), "a.toml:2: the file is not valid UTF-8"),
+        (b"\xef\xbb\xbfa = 1\n\xe9", "a.toml:2: the file is not valid UTF-8"),
+        ("a = 1".encode("utf-16"), "a.toml:1: the file is not valid UTF-8"),
+        ("a = 1".encode("utf-16-le"), "a.toml:1: the file is not valid UTF-8"),
+        ("a = 1".encode("utf-32-be"), "a.toml:1: the file is not valid UTF-8"),
+        ("a = 1\nb = '\ud800'", "a.toml:2: the file is not valid UTF-8"),
         (
             "# \u2028\x85\na = 1\nb = “x”",
-            "a.toml:3: b: not TOML: Invalid value at the character '\\u201c' (column 5)",
+            "a.toml:3: b: invalid TOML: Invalid value at the character '\\u201c' (column 5)",
         ),
-        ("a =\u00a01", "a.toml:1: a: not TOML: Invalid value at the character '\\xa0' (column 4)"),
-        ("a = 1\r\nb = 2\r\na = 3", "a.toml:3: a: it stands in this file already"),
-        ("a = 1\rb = 2", "a.toml:1: a: not TOML"),
-        ('a = 1\nb = "x', "a.toml:2: b: not TOML: Unterminated string. The file ends there: was it cut off?"),
+        ("a =\u00a01", "a.toml:1: a: invalid TOML: Invalid value at the character '\\xa0' (column 4)"),
+        ("a = 1\r\nb = 2\r\na = 3", "a.toml:3: a: defined more than once in this file"),
+        ("a = 1\rb = 2", "a.toml:1: a: invalid TOML"),
+        ('a = 1\nb = "x', "a.toml:2: b: invalid TOML: Unterminated string at the end of the file."),
     ],
 )
 def test_what_cannot_be_read_is_named_with_its_line(data: str | bytes, said: str) -> None:
@@ -118,9 +118,12 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("[entries.a]\nweight = 1\n[entries.b]\nweight = 'x'", "a.toml:4: entries.b.weight: not a number"),
+        (
+            "[entries.a]\nweight = 1\n[entries.b]\nweight = 'x'",
+            "a.toml:4: entries.b.weight: expected a number",
+        ),
         ("[entries.b]\nweigth = 1", "a.toml:2: entries.b.weigth: unknown key; did you mean weight?"),
-        ("[entries.b]", "a.toml:1: entries.b.weight: missing; it is a number"),
+        ("[entries.b]", "a.toml:1: entries.b.weight: required key is missing; expected a number"),
         (
             "[entries.b]\nweight = 1\n[entries.b.columns]\nc = 1\nweight = 'x'",
             "a.toml:5: entries.b.columns.weight: Expected `int`, got `str`",
@@ -128,7 +131,7 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         ("[entries.b]\nweight = 1\ncolumns = { '' = 1 }", "a.toml:3: entries.b.columns.: Expected `str` of"),
         ("[entries.b]\nweight = 1\ncolumns = [1, 'x']", "a.toml:3: entries.b.columns[1]: Expected `int`"),
         ("[entries.b]\nweight = 1\ncolumns = 7", "a.toml:3: entries.b.columns: Expected `"),
-        ("[[listed]]\nweight = 1\n[[listed]]\nweight = 1.5", "a.toml:4: listed[1].weight: not a number"),
+        ("[[listed]]\nweight = 1\n[[listed]]\nweight = 1.5", "a.toml:4: listed[1].weight: expected a number"),
         ("[[listed]]\nweight = 1\n" * 3, "a.toml:1: listed: Expected `array` of length <= 2"),
         ("listed = 1", "a.toml:1: listed: Expected `array`, got `int`"),
     ],
@@ -165,20 +168,23 @@ def test_a_class_says_how_a_file_writes_its_fields() -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("[[parts]]\nweight = 1", "a.toml: name: missing; it is text"),
-        ("name = 1", "a.toml:1: name: 1 is not text"),
-        ("name = 'x'\nparts = 1", "a.toml:2: parts: not tables; each begins with [[parts]]"),
-        ("name = 'x'\nparts = [1]", "a.toml:2: parts[0]: not a table"),
-        ("name = 'x'\n[[parts]]", "a.toml:2: parts[0].weight: missing; it is a number"),
+        ("[[parts]]\nweight = 1", "a.toml: name: required key is missing; expected text"),
+        ("name = 1", "a.toml:1: name: expected text, got 1"),
+        (
+            "name = 'x'\nparts = 1",
+            "a.toml:2: parts: expected an array of tables, each starting with [[parts]]",
+        ),
+        ("name = 'x'\nparts = [1]", "a.toml:2: parts[0]: expected a table"),
+        ("name = 'x'\n[[parts]]", "a.toml:2: parts[0].weight: required key is missing; expected a number"),
         ("name = 'x'\n[[parts]]\nweigth = 1", "a.toml:3: parts[0].weigth: unknown key; did you mean weight?"),
         ("name = 'x'\n[[parts]]\nweight = 'y'", "a.toml:3: parts[0].weight: invalid literal for int()"),
         (
             "name = 'x'\n[[parts]]\nweight = 1\ncolour = 'gren'",
-            "a.toml:4: parts[0].colour: 'gren' is not red or green; did you mean green?",
+            "a.toml:4: parts[0].colour: expected red or green, got 'gren'; did you mean green?",
         ),
-        ("name = 'x'\nsizes = 1", "a.toml:2: sizes: not a table"),
-        ("name = 'x'\n[sizes]\na = 1\nbb = 2", "a.toml:4: sizes.bb: 'bb' is not a letter"),
-        ("name = 'x'\n[sizes]\na = 'y'", "a.toml:3: sizes.a: 'y' is not a size"),
+        ("name = 'x'\nsizes = 1", "a.toml:2: sizes: expected a table"),
+        ("name = 'x'\n[sizes]\na = 1\nbb = 2", "a.toml:4: sizes.bb: expected a letter, got 'bb'"),
+        ("name = 'x'\n[sizes]\na = 'y'", "a.toml:3: sizes.a: expected a size, got 'y'"),
     ],
 )
 def test_a_mistake_in_a_class_is_named_with_its_line(text: str, said: str) -> None:

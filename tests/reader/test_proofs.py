@@ -198,15 +198,15 @@ def test_earlier_proof_that_omits_an_asked_site_is_not_exact(tmp_path):
     ((_, (count,)),) = verified["pooled"]["rows"]
     assert (count["low"], count["high"], count["exact"]) == ("80", None, False)
     output = " ".join(comity("verify", proof, "--roots", roots_file).output.split())
-    assert "The asker's recorded result does not count practice.example as missing" in output
-    assert "does not compare the question's SQL with the plan" in output
+    assert "The requester's recorded result does not list practice.example as missing" in output
+    assert "does not compare the query's SQL with the plan" in output
     assert "does not check approvals" in output
 
 
 def test_verify_attributes_the_content_of_a_version_to_its_writer(tmp_path):
     bundle, roots_file = extract_proof("ff3d8104", "export.bundle", tmp_path, "own")
     output = " ".join(comity("verify", bundle, "--roots", roots_file).output.split())
-    for claim in ("its file has the SHA-256", "its columns are: email", "Comity withheld notes"):
+    for claim in ("the file's SHA-256 digest is", "the columns are: email", "Comity withheld notes"):
         assert f"According to the writer, {claim}" in output
     assert "sha256" in comity("verify", bundle, "--roots", roots_file, "--json").json["writer_claims"]
 
@@ -259,7 +259,9 @@ def rewrite_proof(file: Path, asker, missing: tuple[str, ...]) -> None:
     ("condition", "missing", "error"),
     [
         pytest.param("", (), f"omits {SOUTH}", id="answer removed"),
-        pytest.param("", (SOUTH,), "permit covers other answers", id="answer relabeled as missing"),
+        pytest.param(
+            "", (SOUTH,), "differ from those covered by the result's permit", id="answer relabeled as missing"
+        ),
         pytest.param(" WHERE age > 0", (), f"omits {SOUTH}", id="missing site removed"),
     ],
 )

@@ -55,7 +55,7 @@ def test_io_managers_take_the_arguments_of_each_release(tmp_path: Path, *, in_fi
     unknown = replace(PERMITTED, obligations=[TermForm("from_the_future")])
     with pytest.raises(WriteRefused, match="from_the_future"):
         manager.before_work(key=KEY, outputs=[unknown], way="dry_run")
-    with pytest.raises(WriteRefused, match="is not materialized"):
+    with pytest.raises(WriteRefused, match="Cannot materialize"):
         manager.before_work(
             dg.AssetKey("shared" if in_files else ["comity", "versions"]), [PERMITTED], "staged"
         )

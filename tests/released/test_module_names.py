@@ -82,5 +82,5 @@ def test_asking_shows_an_intent_with_the_arguments_of_each_release() -> None:
     assert asking.shown_intent(details=details, record=intent) == shown
     with pytest.raises(TypeError, match="either"):
         asking.shown_intent(details, intent, said=details)
-    with pytest.raises(ConfigError, match="not an intent"):
+    with pytest.raises(ConfigError, match="an intent is required"):
         asking.intent_body(specimens()["permit"])

@@ -7,6 +7,7 @@ For these tests it is a minute later, whatever the date is: what waits still wai
 from __future__ import annotations
 
 import json
+import re
 import runpy
 import sqlite3
 import tarfile
@@ -130,6 +131,11 @@ def set_clock(monkeypatch: pytest.MonkeyPatch, now: int) -> None:
 MADE_IN = "/tmp/clinic/"  # noqa: S108  where `make_study.py` worked; paths here are relative
 SENTENCES = {"advice", "deed", "how", "meaning", "message"}
 """Fields for people. Their words may change."""
+SENTENCE_PATHS = re.compile(
+    r"(\.tolerance|\.rules\[\]\.(needs|obliges)\[\]|\.codes\.\w+\[\]\.who|\.evidence\[\]\.lines\[\]\.text"
+    r"|\.targets\[\]\.restrictions)$"
+)
+"""Human-readable strings whose keys hold machine-readable values elsewhere. Only their wording may change."""
 FULLER = {"refused", "reworded", "notes"}
 """Lists that have gained entries: copies that partners do not get yet, and remarks on a report of an earlier form."""
 
@@ -147,6 +153,10 @@ def lost(before: Any, now: Any, where: str = "") -> Iterator[str]:
     elif isinstance(before, list) and isinstance(now, list) and len(before) == len(now):
         for pair in zip(before, now, strict=True):
             yield from lost(*pair, f"{where}[]")
+    elif isinstance(before, str) and before and isinstance(now, str) and now and SENTENCE_PATHS.search(where):
+        # `comity verify` joins all of a version's restrictions into one string.
+        if where.endswith(".restrictions") and before.count("; ") != now.count("; "):
+            yield f"{where}: the number of restrictions changed from {before!r} to {now!r}"
     elif before not in (now, f"{MADE_IN}{now}") and where != ".now":
         yield f"{where}: {before!r} became {now!r}"
 
@@ -207,8 +217,12 @@ def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(stud
 
 def look_again(study: Study) -> None:
     """Commands say what they said."""
-    for words, said in study.made["said"].items():
-        assert (words, list(lost(said, study.comity(words)))) == (words, [])
+    changes = [
+        f"{words}: {change}"
+        for words, said in study.made["said"].items()
+        for change in lost(said, study.comity(words))
+    ]
+    assert not changes, "\n".join(changes)
     assert study.comity("node doctor")["sound"]
 
 

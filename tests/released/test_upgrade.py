@@ -164,7 +164,10 @@ def prove_two_histories(by: Organization, against: Organization) -> bytes:
 def bear_with_logs(new: Organization, old: Organization, proof: bytes) -> None:
     """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
     problems = AuditClient(NodeClient.of_home(new.home, "reader")).checkpoint()["problems"]
-    assert problems[f"{old.member}/node/n1"] == "its node runs a version of Comity that cosigns nothing"
+    assert (
+        problems[f"{old.member}/node/n1"]
+        == "the witness runs a version of Comity that does not support cosigning"
+    )
     assert sql(Home(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof) == [(1,)]
     assert all(each["counted"] for each in old.comity("node", "status")["members"])
     lines = [json.loads(line) for line in old.log.read_text().splitlines()]
@@ -299,7 +302,7 @@ def test_members_upgrade_one_by_one_while_they_decide(
         first, *others = members.values()
         client, most = NodeClient.of_home(first.home), BOUNDS[Edition.FIRST].classes
         with pytest.raises(
-            NodeError, match=f"{most + 8} assets at once, and the coalition's rules allow {most}"
+            NodeError, match=f"{most + 8} assets at once, but the coalition's limit is {most}"
         ) as told:
             client.submit_step(many(most + 8, "early"))
         assert "comity coalition upgrade" in told.value.hint

@@ -68,14 +68,14 @@ def test_no_home_signs_two_successors_of_one_epoch(place: Path) -> None:
     for _ in range(2):
         comity("coalition", "sign", first, "--home", south.path, "--yes")
     before = second.read_text()
-    assert "two successors" in refusal_to_sign(south, second)
+    assert "only one draft of each epoch" in refusal_to_sign(south, second)
     assert second.read_text() == before
     # Nor does it draft one of its own then, by whichever command; nothing is written.
-    assert "two successors" in admitted(place, south.path, "board.example", status=2)
+    assert "only one draft of each epoch" in admitted(place, south.path, "board.example", status=2)
     comity("policy", "template", place / "site")
     published = ("policy", "publish", place / "site/policy.toml", "--out", place / "c.toml", "--json")
     refused = comity(*published, "--home", south.path, status=2)
-    assert "two successors" in refused.json["error"]["message"]
+    assert "only one draft of each epoch" in refused.json["error"]["message"]
     assert not (place / "c.toml").exists()
     # Whose note is damaged signs nothing.
     south.signed_successors.write_text("{")
@@ -89,7 +89,7 @@ def test_who_has_drafted_a_successor_signs_no_other_members(place: Path) -> None
     theirs = admitted(place, homes[SOUTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, INSTITUTE)
     admitted(place, homes[NORTH].path, "board.example")
-    assert "two successors" in refusal_to_sign(homes[NORTH], theirs)
+    assert "only one draft of each epoch" in refusal_to_sign(homes[NORTH], theirs)
 
 
 def in_the_name_of(place: Path, author: Home, signer: Home, name: str, *, author_signs: bool) -> Path:
@@ -117,9 +117,9 @@ def test_what_comes_in_a_file_is_no_draft_of_ones_own(place: Path) -> None:
         in_the_name_of(place, north, south, name, author_signs=True) for name in (INSTITUTE, "board.example")
     )
     comity("coalition", "sign", one, "--home", north.path, "--yes")
-    assert "two successors" in refusal_to_sign(north, other)
+    assert "only one draft of each epoch" in refusal_to_sign(north, other)
     # Nor does it draft another then: that it drafted the first is what the file says.
-    assert "two successors" in admitted(place, north.path, "board.example", status=2)
+    assert "only one draft of each epoch" in admitted(place, north.path, "board.example", status=2)
 
 
 def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None:
@@ -128,7 +128,7 @@ def test_who_signs_its_own_draft_again_may_still_draft_anew(place: Path) -> None
     first = admitted(place, north.path, INSTITUTE)
     comity("coalition", "sign", first, "--home", north.path, "--yes")
     second = admitted(place, north.path, "board.example")
-    assert "two successors" in refusal_to_sign(north, first)
+    assert "only one draft of each epoch" in refusal_to_sign(north, first)
     comity("coalition", "sign", second, "--home", north.path, "--yes")
 
 
@@ -172,7 +172,7 @@ def test_nobody_signs_a_draft_that_its_author_has_not_signed(place: Path) -> Non
     north, south = homes[NORTH], homes[SOUTH]
     forged = in_the_name_of(place, north, south, INSTITUTE, author_signs=False)
     for home in (north, south):
-        assert f"names {NORTH} as its author, but {NORTH} has not signed it" in refusal_to_sign(home, forged)
+        assert f"lists {NORTH} as its author, but {NORTH} has not signed it" in refusal_to_sign(home, forged)
         assert not home.signed_successors.exists()
 
 
@@ -218,7 +218,7 @@ def test_no_certificate_has_one_key_for_records_and_connections(place: Path) -> 
     assert card.transport_key != card.node_key.value
     author = hand_of(homes[NORTH]).organization(None, read_coalition(homes[NORTH].coalition).coalition)
     one = dataclasses.replace(card, transport_key=card.node_key.value)
-    with pytest.raises(ConfigError, match="one key for transport and records"):
+    with pytest.raises(ConfigError, match="same key for network transport and for signing"):
         certify(author, one, START, days=1, number=9)
 
 

@@ -271,7 +271,8 @@ class Trial:
         audit = partial(command, "audit", "--out", report, "--json", "--home", self.home.path, status=None)
         said = (await trio.to_thread.run_sync(audit)).json
         # The report also names the partner's intents from the times when the node was down.
-        assert all(each.endswith("may have been offline then.") for each in said["missing"]), said["missing"]
+        offline = "may have been offline at the time."
+        assert all(each.endswith(offline) for each in said["missing"]), said["missing"]
         assert not said["log"]["exceptions"], said["log"]
         for node in (house, *self.partners.values()):
             status = await node.ask(lambda client: client.status(), "reader")

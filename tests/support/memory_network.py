@@ -131,7 +131,7 @@ class MemoryGossip:
     def publish(self, payload: bytes) -> None:
         if len(payload) > NOTICE_BYTES_MAX:
             raise LocalProtocolError(
-                f"a message of {len(payload)} bytes; at most {NOTICE_BYTES_MAX} are allowed"
+                f"the message is {len(payload)} bytes, but the limit is {NOTICE_BYTES_MAX}"
             )
         self._transport.spread(payload)
 
@@ -255,7 +255,7 @@ class MemoryTransport:
         if peer not in self._peers:
             raise RequestError(Reason.NOT_A_MEMBER, peer)
         if len(payload) > self._bounds.frame_bytes:
-            raise RequestError(Reason.TOO_LARGE, peer, f"a request of {len(payload)} bytes")
+            raise RequestError(Reason.TOO_LARGE, peer, f"the request is {len(payload)} bytes")
         remote = self._links.get(peer)
         if remote is None:
             raise RequestError(Reason.UNREACHABLE, peer)
@@ -271,11 +271,11 @@ class MemoryTransport:
         finally:
             calls.discard(call)
         if deadline.cancelled_caught:
-            raise RequestError(Reason.TIMEOUT, peer, f"no answer in {timeout_s:g} s")
+            raise RequestError(Reason.TIMEOUT, peer, f"no response within {timeout_s:g} s")
         if call.outcome is None:
             raise RequestError(Reason.CLOSED, peer)
         if isinstance(call.outcome, Reason):
-            raise RequestError(call.outcome, peer, "said by the peer")
+            raise RequestError(call.outcome, peer, "reported by the peer")
         return call.outcome
 
     def take(self, sender: MemoryTransport, call: _Call, payload: bytes) -> None:

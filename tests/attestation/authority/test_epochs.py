@@ -461,5 +461,5 @@ def test_a_chain_is_read_with_the_commits_of_all_its_epochs() -> None:
     said = (*commits(second, B, C, D, previous=state.id), *commits(first, A, B, C))
     records = (BALLOTING.verified.record, first, second)
     assert [len(each.commits) for each in chain(records, said)] == [0, 3, 3]
-    with pytest.raises(VerificationError, match="no ballot"):
+    with pytest.raises(VerificationError, match="not approved in a member ballot"):
         chain(records, said[1:])

@@ -130,15 +130,15 @@ def test_a_node_cannot_have_a_p256_key(mixed):
     certificate = certify(
         replace(author, coalition=founded.coalition), wrong, int(time.time()), days=1, number=1
     )
-    with pytest.raises(ComityError, match="only an organization's own key"):
+    with pytest.raises(ComityError, match="only for organization keys"):
         verified(replace(founded, records=(*founded.records, certificate)))
     write_card(south.card, wrong)
-    with pytest.raises(ConfigError, match="only an organization's own key"):
+    with pytest.raises(ConfigError, match="only for organization keys"):
         read_card(south.card)
     body = msgspec.structs.replace(
         epoch_of(founded.epochs[0]), ballot_keys=(wrong.node_key, card.node_key), critical=("ballot_keys",)
     )
-    assert "only an organization's own key" in epoch_problem(body)[1]
+    assert "only for organization keys" in epoch_problem(body)[1]
 
 
 @pytest.mark.parametrize(("members", "is_refused"), [(FOUR[:1], False), (FOUR[:2], True)])

@@ -212,7 +212,7 @@ def test_a_body_of_another_form_is_no_record() -> None:
 
 def test_a_record_whose_body_is_gone_is_not_verified() -> None:
     erased = assemble(RECORDS["vote"].header_bytes, None, RECORDS["vote"].signatures)
-    with pytest.raises(DecodeError, match="absent"):
+    with pytest.raises(DecodeError, match="has no body"):
         verify(erased, full_directory())
 
 

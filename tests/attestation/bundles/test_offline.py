@@ -109,10 +109,10 @@ def test_any_missing_record_is_named() -> None:
 def test_reordered_records_are_refused() -> None:
     bundle = decode_bundle(DATA)
     swapped = (bundle.records[1], bundle.records[0], *bundle.records[2:])
-    with pytest.raises(DecodeError, match="order"):
+    with pytest.raises(DecodeError, match="must be sorted by ID"):
         verify_bundle(dataclasses.replace(bundle, records=swapped).encoded(), ROOTS, ENGINES)
     twice = (bundle.records[0], *bundle.records)
-    with pytest.raises(DecodeError, match="order"):
+    with pytest.raises(DecodeError, match="must be sorted by ID"):
         verify_bundle(dataclasses.replace(bundle, records=twice).encoded(), ROOTS, ENGINES)
 
 

@@ -82,19 +82,19 @@ def test_roots_differ_where_their_fingerprints_differ(left: Roots, right: Roots)
 @pytest.mark.parametrize(
     ("line", "key", "allowed"),
     [
-        ("name = 7", "name", "text"),
+        ("name = 7", "name", "a string"),
         (f'name = "{"x" * 256}"', "name", "255"),
-        (f'coalition = "{"01" * 31}"', "coalition", "64 hex digits"),
-        (f'coalition = "{"0A" * 32}"', "coalition", "lower case"),
-        (f'coalition = "{"0 1 " * 16}"', "coalition", "64 hex digits"),
-        (f'coalition = "{"zz" * 32}"', "coalition", "64 hex digits"),
-        ("coalition = 1", "coalition", "64 hex digits"),
-        ("epoch_number = -1", "epoch_number", "whole number"),
-        ("epoch_number = true", "epoch_number", "whole number"),
-        ("epoch_number = 3.0", "epoch_number", "whole number"),
-        ("epoch_number = 9223372036854775808", "epoch_number", "whole number"),
+        (f'coalition = "{"01" * 31}"', "coalition", "64 lowercase hex digits"),
+        (f'coalition = "{"0A" * 32}"', "coalition", "lowercase"),
+        (f'coalition = "{"0 1 " * 16}"', "coalition", "64 lowercase hex digits"),
+        (f'coalition = "{"zz" * 32}"', "coalition", "64 lowercase hex digits"),
+        ("coalition = 1", "coalition", "64 lowercase hex digits"),
+        ("epoch_number = -1", "epoch_number", "non-negative integer"),
+        ("epoch_number = true", "epoch_number", "non-negative integer"),
+        ("epoch_number = 3.0", "epoch_number", "non-negative integer"),
+        ("epoch_number = 9223372036854775808", "epoch_number", "non-negative integer"),
         ("epoch_number = 0", "epoch", "genesis"),
-        ("epoch = []", "epoch", "64 hex digits"),
+        ("epoch = []", "epoch", "64 lowercase hex digits"),
         ("made = 2026-01-01T00:00:00", "made", "UTC"),
         ("made = 2026-01-01T00:00:00+01:00", "made", "UTC"),
         ("made = 2026-01-01T00:00:00.5Z", "made", "whole seconds"),
@@ -115,7 +115,7 @@ def test_a_wrong_value_is_named(line: str, key: str, allowed: str) -> None:
 @pytest.mark.parametrize("key", ["name", "coalition", "epoch_number", "epoch", "made"])
 def test_a_missing_key_is_named(key: str) -> None:
     text = "\n".join(line for line in TEXT_OF_EXAMPLE.splitlines() if not line.startswith(f"{key} "))
-    with pytest.raises(ConfigError, match=f"roots.toml: {key}: missing"):
+    with pytest.raises(ConfigError, match=f"roots.toml: {key}: required key is missing"):
         parse_roots(text)
 
 
@@ -179,11 +179,11 @@ def test_a_fingerprint_is_compared_whole_or_by_half() -> None:
         f"{whole[:-1]}g",
         "é" * FINGERPRINT_DIGITS,
     ):
-        with pytest.raises(ConfigError, match="is not a fingerprint"):
+        with pytest.raises(ConfigError, match="Invalid fingerprint"):
             require_fingerprint(told, EXAMPLE)
     other = format(int(whole[0], 16) ^ 1, "x") + whole[1:]
     for told in (other, other[:FINGERPRINT_DIGITS_MIN], whole[1:]):
-        with pytest.raises(VerificationError, match="not the given one"):
+        with pytest.raises(VerificationError, match="does not match the one you provided"):
             require_fingerprint(told, EXAMPLE)
 
 
@@ -192,19 +192,17 @@ def test_a_fingerprint_is_compared_whole_or_by_half() -> None:
     [
         ('name = "x"\nmembers = []\ncoalition = "ab"\nepoch_number = 0\nepoch = "ab"\n', "a coalition file"),
         ("[records]\nepoch = []\n", "a coalition file"),
-        ("organization_key = 1\n", "the card of a node"),
-        ("[[classes]]\n", "a taxonomy"),
-        ('rules = "policy.cedar"\n', "a policy"),
-        ('listen = "x"\n', "the settings of a node"),
+        ("organization_key = 1\n", "a node card"),
+        ("[[classes]]\n", "a taxonomy file"),
+        ('rules = "policy.cedar"\n', "a policy file"),
+        ('listen = "x"\n', "a node settings file"),
     ],
 )
 def test_a_file_of_another_kind_is_called_what_it_is(text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=f"my roots: this is {said}, not a roots file"):
+    with pytest.raises(ConfigError, match=f"my roots: expected a roots file, but this is {said}"):
         parse_roots(text, "my roots")
 
 
 def test_what_is_no_text_is_no_roots_file() -> None:
-    with pytest.raises(
-        ConfigError, match="my roots:1: not UTF-8 text: save the file as UTF-8; is this a roots file"
-    ):
+    with pytest.raises(ConfigError, match="Expected a roots file: my roots:1: the file is not valid UTF-8"):
         parse_roots(b"\xff\x00", "my roots")

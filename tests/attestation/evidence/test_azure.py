@@ -66,7 +66,7 @@ def test_a_sample_gets_tier_3_because_amd_vouches_for_its_tpm(samples, amd, vers
     sample = samples[version]
     verdict = judged(sample, VerifierContext(T, NONCES[version], amd.endorsements))
     assert verdict.tier == 3
-    assert "which is the root of AMD" in " ".join(line.text for line in verdict.lines)
+    assert "which is AMD's root certificate" in " ".join(line.text for line in verdict.lines)
     pcrs = {f"pcr{n}": bytes.fromhex(sample["tpm_quote"]["pcrs"][n]) for n in PCRS}
     assert verdict.registers == {"pcr15": pcrs.pop("pcr15")}
     assert verdict.boot == {"measurement": hcl_of(sample)[0xB0:0xE0], **pcrs}
@@ -80,7 +80,7 @@ def test_parts_of_two_machines_get_tier_0(samples, amd):
     for name in ("tpm_quote", "hcl_report", "vcek"):
         unsound(judged(one | {name: two[name]}, amd), "machine")
     other_runtime = with_hcl(two, hcl_of(one)[:1216] + hcl_of(two)[1216:]) | {"vcek": one["vcek"]}
-    unsound(judged(other_runtime, amd), "machine", "vouches for other data")
+    unsound(judged(other_runtime, amd), "machine", "attests different data")
 
 
 def test_changed_registers_get_tier_0(samples, amd):
@@ -103,7 +103,7 @@ def test_unsigned_bytes_change_nothing_and_signed_bytes_do(samples, amd):
     )
     for at in (*range(32, 1216, 37), *range(1232, 1236), *range(1236, end, 111), end - 1):
         assert judged(with_hcl(sample, flipped(hcl, at)), amd).tier == 0
-    unsound(judged(with_hcl(sample, hcl[: end - 1]), amd), "form", "is cut")
+    unsound(judged(with_hcl(sample, hcl[: end - 1]), amd), "form", "is truncated")
 
 
 def test_malformed_json_gets_tier_0(samples, amd):
@@ -116,7 +116,7 @@ def test_malformed_json_gets_tier_0(samples, amd):
         {"tpm_quote": {}},
     )
     for bad in (b"", text[:-1], text + b"x", deep, *(sample | change for change in changes)):
-        unsound(judged(bad, amd), "form", "not Azure's JSON")
+        unsound(judged(bad, amd), "form", "not valid Azure JSON")
 
 
 def test_no_change_gives_other_facts(samples, amd):

@@ -102,9 +102,9 @@ def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
 def test_a_cursor_stays_within_its_bytes():
     cursor = Cursor(b"\1\0\1\0x", "It")
     assert (cursor.little(2), cursor.big(2)) == (1, 256)
-    with pytest.raises(UnsoundError, match="1 bytes after"):
+    with pytest.raises(UnsoundError, match="1 unexpected trailing byte"):
         cursor.end()
-    with pytest.raises(UnsoundError, match="cut"):
+    with pytest.raises(UnsoundError, match="truncated"):
         cursor.take(2)
 
 
@@ -151,18 +151,24 @@ def test_a_signature_of_pss_verifies():
     [
         ([ISSUER], "issuer 'root' is missing"),
         ([TOP], "issuer 'middle' is missing"),
-        ([TOP, ROOT.certify(MIDDLE, LEAF)], "may not issue"),
-        ([TOP, ROOT.certify(MIDDLE, {})], "may not issue"),
-        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(der(1, b"\0"))})], "may not issue"),
-        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(integer(1))})], "may not issue"),
-        ([TOP, ROOT.certify(MIDDLE, {**AUTHORITY, "2.5.29.15": der(3, b"\7\x80")})], "may not issue"),
+        ([TOP, ROOT.certify(MIDDLE, LEAF)], "is not authorized to issue"),
+        ([TOP, ROOT.certify(MIDDLE, {})], "is not authorized to issue"),
+        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(der(1, b"\0"))})], "is not authorized to issue"),
+        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(integer(1))})], "is not authorized to issue"),
+        (
+            [TOP, ROOT.certify(MIDDLE, {**AUTHORITY, "2.5.29.15": der(3, b"\7\x80")})],
+            "is not authorized to issue",
+        ),
         ([TOP, ROOT.certify(Party("middle", 256, "other"), AUTHORITY)], "'end' is not signed"),
         ([TOP, Party("root", 256, "other").certify(MIDDLE, AUTHORITY)], "'middle' is not signed"),
         ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (0, T - 1))], "valid only"),
         ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (T + 1, T + 2))], "valid only"),
-        ([BOTH, ROOT.revoke([MIDDLE])], "'middle' is revoked"),
-        ([BOTH, MIDDLE.revoke([]), MIDDLE.revoke([END], (0, 1))], "'end' is revoked"),
-        ([END.certify(MIDDLE, AUTHORITY), MIDDLE.certify(END, AUTHORITY)], "more than 8 authorities"),
+        ([BOTH, ROOT.revoke([MIDDLE])], "'middle' has been revoked"),
+        ([BOTH, MIDDLE.revoke([]), MIDDLE.revoke([END], (0, 1))], "'end' has been revoked"),
+        (
+            [END.certify(MIDDLE, AUTHORITY), MIDDLE.certify(END, AUTHORITY)],
+            "more than 8 certificate authorities",
+        ),
     ],
     ids=range(14),
 )
@@ -181,7 +187,7 @@ def test_the_length_of_a_path_is_kept():
         return walked(TOP, limited, first.certify(MIDDLE, AUTHORITY))
 
     assert len(under(1).certificates) == 4
-    assert "'first' may not issue" in under(0)
+    assert "'first' is not authorized to issue" in under(0)
 
 
 def test_a_good_chain_is_found_beside_bad_ones():

@@ -43,12 +43,12 @@ def holds(actual, wanted):
 def test_the_rules_of_every_kind(evidence):
     report = evidence.quoted.report
     assert outcome(evidence) == outcome(evidence, nonce=None) == "3"
-    assert any("an added root, not" in line.text for line in judged(evidence).lines)
+    assert any("a manually added root certificate, not" in line.text for line in judged(evidence).lines)
     assert holds(outcome(evidence, roots=frozenset()), f"0 chain: {evidence.root.hex()}")
     for nonce in (NONCE[::-1], NONCE[:31], NONCE + b"\1", NONCE + bytes(33), b""):
         assert holds(outcome(evidence, nonce=nonce), "0 nonce")
     assert holds(outcome(altered(evidence, report=report[:-1])), "0 form: cut")
-    assert holds(outcome(altered(evidence, report=report + b"\1")), "0 form: after its end")
+    assert holds(outcome(altered(evidence, report=report + b"\1")), "0 form: trailing byte")
     assert holds(outcome(altered(evidence, report=report + b"\0")), "3" if evidence is TDX else "0 form")
     for other in {SNP, TDX, NITRO} - {evidence}:
         assert holds(outcome(replace(evidence, kind=other.kind)), "0 form")
@@ -80,10 +80,10 @@ def test_made_evidence_is_the_same_on_every_machine():
         ({"patch": {0x34: b"\2"}}, "0 form"),
         ({"patch": {0x48: b"\x1c"}}, "0 form"),
         ({"patch": {0x48: b"\4"}}, "0 chain: VLEK certificate is missing"),
-        ({"patch": {0x1DF: b"x"}}, "0 machine: another chip"),
-        *(({"patch": {at: b"c"}}, "0 machine: other firmware") for at in (0x180, 0x181, 0x186, 0x187)),
-        ({"product": "Turin", "patch": {0x180: b"c"}}, "0 machine: other firmware"),
-        ({"product": "Naples"}, "0 chain: none of Milan"),
+        ({"patch": {0x1DF: b"x"}}, "0 machine: match this chip"),
+        *(({"patch": {at: b"c"}}, "0 machine: different firmware") for at in (0x180, 0x181, 0x186, 0x187)),
+        ({"product": "Turin", "patch": {0x180: b"c"}}, "0 machine: different firmware"),
+        ({"product": "Naples"}, "0 chain: not match a supported processor"),
         ({"signer": "b"}, "0 signature"),
         ({"signer": "b", "vlek": True}, "0 signature"),
         ({"valid": (0, T - 1)}, "0 chain: valid only"),
@@ -130,7 +130,7 @@ def test_a_report_has_the_data_that_a_caller_expects():
         )
 
     check(NONCE)
-    with pytest.raises(UnsoundError, match="two machines"):
+    with pytest.raises(UnsoundError, match="two different machines"):
         check(NONCE[:31])
 
 
@@ -142,27 +142,27 @@ def test_a_report_has_the_data_that_a_caller_expects():
     ("deviation", "wanted"),
     [
         *(({"body_type": n}, "3" if 2 <= n <= 4 else "0 form") for n in range(1, 6)),
-        ({"signer": "b"}, "0 machine: two machines"),
-        ({"enclave_patch": {383: b"x"}}, "0 machine: two machines"),
-        ({"enclave_patch": {128: b"x"}}, "0 machine: not Intel's"),
-        ({"enclave_patch": {256: b"\1"}}, "0 machine: not Intel's"),
+        ({"signer": "b"}, "0 machine: different machines"),
+        ({"enclave_patch": {383: b"x"}}, "0 machine: different machines"),
+        ({"enclave_patch": {128: b"x"}}, "0 machine: not from Intel"),
+        ({"enclave_patch": {256: b"\1"}}, "0 machine: not from Intel"),
         ({"enclave_patch": {48: b"\x17"}}, "0 machine: debug"),
-        ({"enclave_patch": {48: b"\5"}}, "0 firmware: quoting enclave is not"),
-        ({"enclave_patch": {16: b"\1"}}, "0 firmware: quoting enclave is not"),
-        ({"enclave_patch": {258: b"\3"}}, "0 firmware: enclave reaches none"),
+        ({"enclave_patch": {48: b"\5"}}, "0 firmware: quoting enclave does not match"),
+        ({"enclave_patch": {16: b"\1"}}, "0 firmware: quoting enclave does not match"),
+        ({"enclave_patch": {258: b"\3"}}, "0 firmware: enclave does not meet any"),
         ({"revoked": True}, "0 revocation"),
         ({"debug": True}, "0 debug"),
         ({"patch": {120: b"\x10"}}, "0 debug"),
         ({"patch": {123: b"\0"}}, "2 configuration: SEPT_VE_DISABLE"),
         ({"patch": {123: b"\x30"}}, "2 configuration: migrated"),
         ({"patch": {647: b"\1"}, "body_type": 3}, "2 configuration: service TD"),
-        ({"patch": {0: b"\4"}}, "0 firmware: module reaches none"),
-        ({"patch": {1: b"\2"}}, "0 firmware: module reaches none"),
-        ({"patch": {2: b"\1"}}, "0 firmware: platform reaches none"),
+        ({"patch": {0: b"\4"}}, "0 firmware: module does not meet any"),
+        ({"patch": {1: b"\2"}}, "0 firmware: module does not meet any"),
+        ({"patch": {2: b"\1"}}, "0 firmware: platform does not meet any"),
         ({"patch": {0: b"\5\0"}}, "3"),
-        ({"patch": {0: b"\4\0"}}, "0 firmware: platform reaches none"),
-        ({"patch": {64: b"\1"}}, "0 firmware: TDX module is not"),
-        ({"patch": {112: b"\1"}}, "0 firmware: TDX module is not"),
+        ({"patch": {0: b"\4\0"}}, "0 firmware: platform does not meet any"),
+        ({"patch": {64: b"\1"}}, "0 firmware: TDX module does not match"),
+        ({"patch": {112: b"\1"}}, "0 firmware: TDX module does not match"),
         *(({"patch": {328 + 48 * n: b"x"}}, f"0 event_log: rtmr{n}") for n in range(3)),
         ({"patch": {472: b"x"}}, "3"),
         ({"patch": {472: b"x"}, "events": [(3, measured("image"))]}, "0 event_log: rtmr3"),
@@ -200,12 +200,12 @@ def levels(*listed):
         (levels(tcb_level("UpToDate", pcesvn=12), tcb_level("Revoked", sgx=2)), "0 firmware"),
         (levels(tcb_level("Revoked", sgx=2), tcb_level("UpToDate")), "3"),
         (levels(tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
-        (levels({"tcb": {}, "tcbStatus": "UpToDate"}), "0 firmware: reaches none"),
+        (levels({"tcb": {}, "tcbStatus": "UpToDate"}), "0 firmware: does not meet any"),
         *(({"info": {name: "0001"}}, "2 firmware: No TCB info") for name in ("id", "fmspc", "pceId")),
         ({"info": {"version": 4}}, "2 firmware: No TCB info"),
         ({"info": {"unknown": json.loads("[" * 20 + "]" * 20)}}, "2 firmware: No TCB info"),
         ({"info": {"unknown": '\\"' + "[" * 20}}, "3"),
-        ({"identity": {"id": "QE"}}, "2 firmware: No identity"),
+        ({"identity": {"id": "QE"}}, "2 firmware: No quoting enclave identity"),
         ({"identity": {"isvprodid": 1}}, "0 firmware"),
         ({"identity": {"mrsigner": "00" * 32}}, "0 firmware"),
         ({"signer": made.pck()}, "2 firmware: No TCB info"),
@@ -276,7 +276,7 @@ def test_a_signature_of_another_machine_does_not_fit():
         (LOG + b"\xff" * 99, "3"),
         (LOG + bytes(99), "3"),
         (LOG + b"\1\0\0\0\3\0\0\0" + LOG[-62:], "3"),
-        (LOG[:-1], "0 form: event log is cut"),
+        (LOG[:-1], "0 form: event log is truncated"),
         (LOG[:-70], "0 event_log: rtmr2"),
         (LOG + LOG[-70:], "0 event_log: rtmr2"),
         (LOG + b"\5" + LOG[-69:], "0 event_log: unknown register"),
@@ -307,7 +307,7 @@ def test_the_facts_of_a_quote():
     [
         ({"open_map": True}, "3"),
         ({"t": T - 3 * 3600}, "3"),
-        ({"t": T - 3 * 3600 - 1}, "0 chain: expires"),
+        ({"t": T - 3 * 3600 - 1}, "0 chain: expire after"),
         ({"t": T + 300}, "3"),
         ({"t": T + 301}, "0 chain: ahead"),
         ({"fields": {"timestamp": (T - 4) * 1000}}, "0 chain: valid only"),

@@ -68,7 +68,7 @@ def test_an_issuer_in_another_kind_of_string_is_the_same(vectors):
         (vectors / "st_ecc" / f"{name}.pem").read_bytes() for name in ("root", "st_root", "intermediate_02")
     )
     third, fourth = chains((root, middle), certificates_in(root)[0].key_digest, leaf)
-    assert "spelled in two ways" in third
+    assert "encoded in two different ways" in third
     assert fourth == 3
 
 
@@ -82,7 +82,7 @@ def test_firmware_below_all_of_intels_levels_is_refused(vectors):
         for each in EDITIONS
     ]
     assert [each.tier for each in found] == [2, 0]
-    assert "none of Intel's levels" in found[1].deciding.text
+    assert "does not meet any of Intel's TCB levels" in found[1].deciding.text
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Every genuine sample of SEV-SNP, TDX and Nitro in the vectors: its tier, and the line that decides."""
 
 import base64
+import re
 from pathlib import Path
 
 import pytest
@@ -22,18 +23,18 @@ SAMPLES = [
     ("snp/milan_report.hex", MILAN, JUNE_2025, 3, "form", "version 2"),
     ("snp/milan2_report.bin", MILAN, JUNE_2025, 3, "form", "version 2"),
     ("snp/milan_report.hex", MILAN[:2], JUNE_2025, 0, "chain", "'SEV-Milan' is missing"),
-    ("snp/milan_report.hex", MILAN[1:], JUNE_2025, 0, "machine", "another chip"),
+    ("snp/milan_report.hex", MILAN[1:], JUNE_2025, 0, "machine", "match this chip"),
     ("snp/milan_report.hex", (MILAN[0], "roots/amd_ask_ark_genoa.pem"), JUNE_2025, 0, "chain", "missing"),
     ("snp/milan_report.hex", MILAN, JUNE_2025 + 6 * YEAR, 0, "chain", "to 2030-04-03"),
     ("tdx/dcap_quote.dat", COLLATERAL, JUNE_2025, 3, "form", "version 4"),
     ("tdx/dcap_quote.dat", COLLATERAL, JUNE_2025 + YEAR, 2, "firmware", "to 2025-07-19"),
-    ("tdx/dcap_quote.dat", (), JUNE_2025, 2, "firmware", "No TCB info for the FMSPC b0c06f000000"),
+    ("tdx/dcap_quote.dat", (), JUNE_2025, 2, "firmware", "No TCB info for FMSPC b0c06f000000"),
     ("tdx/quote_v5.dat", COLLATERAL, JUNE_2025 + YEAR, 2, "firmware", "FMSPC 90c06f000000"),
-    ("tdx/quote_v4_spr.dat", COLLATERAL, JUNE_2025, 0, "form", "39 bytes after its end"),
+    ("tdx/quote_v4_spr.dat", COLLATERAL, JUNE_2025, 0, "form", "39 unexpected trailing bytes"),
     ("tdx/quote_v4_spr.dat as quoted", COLLATERAL, JUNE_2025, 2, "configuration", "SEPT_VE_DISABLE"),
     ("nitro/attestation.b64", (), None, 3, "form", "Nitro"),
     ("nitro/attestation_2.bin", (), None, 3, "form", "Nitro"),
-    ("nitro/attestation.b64", (), JUNE_2025, 0, "chain", "expires after 3 hours"),
+    ("nitro/attestation.b64", (), JUNE_2025, 0, "chain", "expire after 3 hours"),
 ]
 
 
@@ -58,7 +59,7 @@ def test_a_sample_gets_its_tier(vectors, sample):
     assert (verdict.tier, verdict.deciding.check) == (tier, check)
     assert words in verdict.deciding.text
     if tier:
-        assert any("which is the root of" in line.text for line in verdict.lines)
+        assert any(re.search(r"which is \w+'s root certificate", line.text) for line in verdict.lines)
         other = VerifierContext(given.t, b"another nonce", given.endorsements)
         assert verify(kind, Quoted(report=report), other).deciding.check == "nonce"
 

@@ -51,7 +51,7 @@ def swtpm():
 
 def test_a_hardware_tpm_gets_tier_2():
     verdict = judged(GOOD)
-    decided(verdict, 2, "maker", "hardware TPM of the maker IFX")
+    decided(verdict, 2, "maker", "hardware TPM from IFX")
     assert verdict.boot == {f"pcr{number}": sha256(bytes([number])) for number in PCRS[:-1]}
     assert verdict.registers == {"pcr15": bytes(32)}
     assert verdict.firmware == f"tpm-ifx:{0x0007_0055_0011_CB00}"
@@ -117,8 +117,8 @@ def test_both_salts_of_pss_verify(salt):
         (MadeTpm(model="swtpm"), "software TPM"),
         (MadeTpm(root=Root("swtpm-localca")), "software TPM"),
         *((MadeTpm(firmware=date << 32), "software TPM") for date in (0x20170619, 0x20191023, 0x20240125)),
-        (MadeTpm(maker="ACME"), "no known maker of hardware TPMs: acme"),
-        (MadeTpm(maker="\n\x1b"), "no known maker of hardware TPMs: unknown"),
+        (MadeTpm(maker="ACME"), "not a known hardware TPM vendor: acme"),
+        (MadeTpm(maker="\n\x1b"), "not a known hardware TPM vendor: unknown"),
         (MadeTpm(root=Root("Another root")), "'Another root' is missing"),
         (MadeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
     ],
@@ -144,28 +144,36 @@ def test_a_revoked_tpm_gets_tier_0():
 def test_a_cut_or_extended_part_gets_tier_0(name):
     part = getattr(GOOD, name)
     for size in range(0, len(part), 3):
-        decided(judged(replace(GOOD, **{name: part[:size]})), 0, "form", "is cut")
-    decided(judged(replace(GOOD, **{name: part + b"\0"})), 0, "form", "after its end")
+        decided(judged(replace(GOOD, **{name: part[:size]})), 0, "form", "is truncated")
+    decided(judged(replace(GOOD, **{name: part + b"\0"})), 0, "form", "trailing byte")
 
 
 @pytest.mark.parametrize(
     ("quoted", "check", "words"),
     [
-        (MadeTpm().quote(bytes(32)), "nonce", "another nonce"),
-        (MadeTpm().quote(NONCE + b"\0"), "nonce", "another nonce"),
+        (MadeTpm().quote(bytes(32)), "nonce", "a different request"),
+        (MadeTpm().quote(NONCE + b"\0"), "nonce", "a different request"),
         (replace(GOOD, key=OTHER.key), "signature", "not signed"),
         (replace(GOOD, signature=OTHER.signature), "signature", "not signed"),
-        (replace(GOOD, signature=b"\0\x18\0\x0c" + GOOD.signature[4:]), "signature", "another algorithm"),
-        (replace(GOOD, registers=bytes(32) + GOOD.registers[32:]), "signature", "values of the registers"),
-        (replace(GOOD, registers=GOOD.registers[32:]), "form", "is cut"),
+        (replace(GOOD, signature=b"\0\x18\0\x0c" + GOOD.signature[4:]), "signature", "different algorithms"),
+        (
+            replace(GOOD, registers=bytes(32) + GOOD.registers[32:]),
+            "signature",
+            "register values do not match",
+        ),
+        (replace(GOOD, registers=GOOD.registers[32:]), "form", "is truncated"),
         (replace(GOOD, key=GOOD.key[:14] + b"\0\4" + GOOD.key[16:]), "form", "with SHA-2"),
         (replace(GOOD, key=GOOD.key[:10] + b"\0\6" + GOOD.key[12:]), "form", "with SHA-2"),
-        (resigned(b"\0" + GOOD.report[1:]), "form", "not the quote"),
-        (resigned(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not the quote"),
-        (resigned(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6), "form", "no TPM has"),
-        (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "no TPM has"),
+        (resigned(b"\0" + GOOD.report[1:]), "form", "not a TPM 2.0 quote"),
+        (resigned(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not a TPM 2.0 quote"),
+        (
+            resigned(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6),
+            "form",
+            "invalid TPM registers",
+        ),
+        (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "invalid TPM registers"),
         *(
-            (MadeTpm(attributes=0x50472 ^ bit).quote(NONCE), "signature", "not a restricted signing key")
+            (MadeTpm(attributes=0x50472 ^ bit).quote(NONCE), "signature", "must be a restricted signing key")
             for bit in (0x2, 0x10, 0x20, 0x10000, 0x20000, 0x40000)
         ),
     ],
@@ -178,7 +186,7 @@ def test_a_quote_that_leaves_out_a_register_gets_tier_1():
     tpm = MadeTpm()
     tpm.pcrs[16] = tpm.pcrs.pop(7)
     verdict = judged(tpm.quote(NONCE))
-    decided(verdict, 1, "configuration", "registers 7.")
+    decided(verdict, 1, "configuration", "registers: 7.")
     assert not {"pcr7", "pcr16"} & {*verdict.boot, *verdict.registers}
 
 

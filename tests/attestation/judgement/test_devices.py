@@ -201,7 +201,7 @@ def test_a_coalition_of_one_is_never_fresh() -> None:
     asked = Asked(world=world_of((INSTITUTE,)))
     found = appraised(device("nitro"), challenges(asked.world, (INSTITUTE,)), asked=asked, by=INSTITUTE)
     assert (found.tier, found.freshness) == (3, "stale")
-    assert "A coalition of one" in found.lines[-1].text
+    assert "A single-member coalition" in found.lines[-1].text
 
 
 def test_an_image_counts_only_if_a_register_has_it() -> None:
@@ -211,7 +211,7 @@ def test_an_image_counts_only_if_a_register_has_it() -> None:
     for quote, register in ((logged, "rtmr3"), (extended, "pcr8")):
         found = appraised(quote, context=WITH_IMAGE, machines=wanted)
         assert found.tier == 3
-        assert f"is in {register}." in " ".join(line.text for line in found.lines)
+        assert f"was measured into {register}." in " ".join(line.text for line in found.lines)
         assert decided_by(appraised(quote, context=WITH_IMAGE, machines={"images": (sha256(b""),)})) == (
             1,
             "image",
@@ -221,7 +221,7 @@ def test_an_image_counts_only_if_a_register_has_it() -> None:
     for quote, tier in ((device("tdx"), 3), (None, 1)):
         found = appraised(quote, context=WITH_IMAGE)
         assert found.tier == tier
-        assert any("the operator's word" in line.text for line in found.lines)
+        assert any("only the operator's claim" in line.text for line in found.lines)
 
 
 @pytest.mark.parametrize(("lock", "tier"), [(sha256(b"lock"), 1), (sha256(b"another"), 0), (None, 0)])

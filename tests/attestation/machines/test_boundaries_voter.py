@@ -81,7 +81,7 @@ def test_t_lies_around_the_voters_clock_to_the_second(door: Door, now: int, said
 
 def test_a_decline_says_how_far_t_is_from_the_clock(door: Door) -> None:
     decline = door.decline(door.ask(), START + 40)
-    assert decline.detail == "t is -40 s from this clock"
+    assert decline.detail == "the request time differs from this node's clock by -40 s"
 
 
 @pytest.mark.parametrize(("after", "said"), [(START_MARGIN_S, "starting"), (START_MARGIN_S + 1, "vote")])

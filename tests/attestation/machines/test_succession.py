@@ -170,7 +170,7 @@ def test_a_newcomer_drafts_no_epoch(world: World) -> None:
         ballot_keys=(*body.ballot_keys, key("new.example/node/n1").public),
     )
     author = replace(world[NORTH].owner, member="new.example", signer=key("new.example"))
-    with pytest.raises(VerificationError, match="drafts no epoch"):
+    with pytest.raises(VerificationError, match="cannot draft an epoch"):
         machine(world, NORTH).take(author.write("epoch", wider, START, number=1))
 
 

@@ -42,7 +42,7 @@ def marked(text: str) -> tuple[str, int, int]:
         (f"{PERMIT} when {{ context.tier == ^99999999999999999999 }};", "integer_large", ""),
         (f"{PERMIT} when ^{{ true;", "brackets_unbalanced", ""),
         (f"{PERMIT} when {{ true ^) }};", "brackets_unbalanced", ""),
-        ('@id("a")\n  permit (principal, action, resource^)', "rule_open", "write `;` at its end"),
+        ('@id("a")\n  permit (principal, action, resource^)', "rule_open", "add `;` at the end"),
         ('@id(^"a) permit (principal, action, resource);', "string_open", ""),
         # The language
         (f'{PERMIT} when {{ context.approvals.^contain("x") }};', "operator_unsupported", "contains?"),
@@ -56,7 +56,7 @@ def marked(text: str) -> tuple[str, int, int]:
         (f"{PERMIT} when {{ context.^teir > 1 }};", "attribute_unknown", "tier?"),
         (f'{PERMIT} when {{ context[^"teir"] > 1 }};', "attribute_unknown", "tier?"),
         (f"{PERMIT} when {{ resource.^nmed }};", "attribute_unknown", "named?"),
-        (f'{FORBID} when {{ resource.^column_class == "x" }};', "attribute_unknown", "Column has it"),
+        (f'{FORBID} when {{ resource.^column_class == "x" }};', "attribute_unknown", "it is an attribute of Column"),
         (f'{PERMIT} when {{ principal in ^AuthorityClas::"x" }};', "entity_type_unknown", "AuthorityClass?"),
         ('@id("a") permit (principal, action == Action::^"materialise", resource);', "action_unknown", "materialize?"),
         ('@id("a") ^permit (principal is Asset, action, resource);', "scope_empty", ""),

@@ -42,7 +42,7 @@ def told(written: Policy, *members: str) -> list[tuple[object, str, str]]:
             "did you mean clinic-north.example/**?",
             "did you mean clinic-nord.example/**?",
         ),
-        ("elsewhere.test/a", "members write in clinic-north.example, clinic-south.example", ""),
+        ("elsewhere.test/a", "the members' namespaces are clinic-north.example, clinic-south.example", ""),
         ("visits", "did you mean */visits?", "did you mean */visits?"),
         ("exports/daily", "did you mean */exports/daily?", "did you mean */exports/daily?"),
         ("*", "did you mean */**?", "did you mean */**?"),
@@ -84,8 +84,17 @@ def test_a_pattern_behind_a_wider_one(entries: tuple[str, ...], behind: list[int
 
 def test_an_entry_that_a_newcomer_would_come_to_is_not_said_to_apply_never() -> None:
     for entries, message in (
-        (("*/** data", "*/patients health"), "*/patients never applies: */** stands before it"),
-        ((f"{NORTH}/** data", "*/patients health"), "*/patients applies to no member's asset: clinic-north"),
+        (
+            ("*/** data", "*/patients health"),
+            "*/patients never applies, because the same assets are matched earlier by */**",
+        ),
+        (
+            (f"{NORTH}/** data", "*/patients health"),
+            (
+                "*/patients does not apply to any current member's assets, "
+                "because the same assets are matched earlier by clinic-north"
+            ),
+        ),
     ):
         (doubt,) = classification_doubts(policy(*entries), [NORTH])
         assert doubt.message.startswith(message)
@@ -124,7 +133,7 @@ def test_columns_that_no_asset_has() -> None:
     classed = "*/released data time=plain sex=plain"
     assert told(policy(classed, purpose=("time", "sx", "income")), *MEMBERS) == [
         (0, "unknown_column", "did you mean sex?"),
-        (0, "unknown_column", "there are time, sex"),
+        (0, "unknown_column", "known columns: time, sex"),
     ]
     # An asset without listed columns may have any; a name that is nearly one of the others is still in doubt.
     assert told(policy(classed, "*/open data", purpose=("time", "tme", "income"))) == [
@@ -137,7 +146,7 @@ def test_columns_that_no_asset_has() -> None:
 
 def test_columns_that_are_classed_in_vain() -> None:
     assert told(policy("*/a data id=plain id=identifying")) == [
-        (0, "column_twice", "keep one of the two entries")
+        (0, "column_twice", "remove one of the two entries")
     ]
     assert told(policy("*/a data id=plain id=plain count(*)=plain")) == []
     assert [code for _, code, _ in told(policy("*/a data id_*=identifying"))] == ["column_wildcard"]

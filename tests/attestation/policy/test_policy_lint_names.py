@@ -94,9 +94,9 @@ def test_words_that_nobody_has(text: str, code: str, hint: str, names: PolicyNam
     ("text", "hint"),
     [
         (f'{HEAD}when {{ resource.name == ^"released" }};', "clinic-north.example/released?"),
-        (f'{HEAD}when {{ principal.delegators.contains(^"operator/7f3a") }};', "a SPIFFE id, "),
+        (f'{HEAD}when {{ principal.delegators.contains(^"operator/7f3a") }};', "use a SPIFFE ID, "),
         (f'{HEAD}when {{ [^"Production"].contains(resource.realm) }};', "production?"),
-        (f'{HEAD}when {{ context.input_checks.contains(^"row_count") }};', "the path of an asset and"),
+        (f'{HEAD}when {{ context.input_checks.contains(^"row_count") }};', "use the asset path and"),
         (f'{HEAD}when {{ context.approvals.containsAny([^"Agent"]) }};', "agent?"),
     ],
 )
@@ -114,9 +114,8 @@ def test_a_whole_id_is_asked_for_where_nothing_is_known() -> None:
     ):
         found = [each for each in lint(f"{text}\n{BASE}") if each.code != NEVER]
         assert len(found) == 1
-        assert (
-            found[0].hint == "the whole id: its writer's domain, then its path, as in clinic.example/released"
-        )
+        assert found[0].hint.startswith("use the full asset ID")
+        assert found[0].hint.endswith("such as clinic.example/released")
 
 
 @pytest.mark.parametrize(

@@ -84,9 +84,7 @@ def test_groups_of_rows_in_a_table_of_counts_are_doubted() -> None:
     rows = obliging("min_group_rows(rows=10)")
     (doubt,) = found(rows, monthly).items()
     assert doubt[0] == "rows_counted"
-    assert (
-        "the column patients looks like a count, and min_group_rows counts the rows of the table" in doubt[1]
-    )
+    assert "the column patients looks like a count, but min_group_rows counts table rows" in doubt[1]
     assert "min_count(column=patients, least=10)" in doubt[1]
     assert found(rows + obliging("min_count(column=patients, least=10)", "b"), monthly) == {}
     assert found(obliging("min_count(column=patients, least=10)"), monthly) == {}
@@ -149,8 +147,8 @@ def test_each_count_of_a_wide_table_has_to_be_compared() -> None:
     )
     men, women = (obliging(f"min_count(column={each}, least=5)", each) for each in ("men", "women"))
     assert found(men, wide) == {
-        "count_not_compared": "`*/wide`: the column women looks like a count, too, and no rule compares it:"
-        " min_count(column=women, least=5)"
+        "count_not_compared": "`*/wide`: the column women looks like a count, but no rule checks it."
+        " Add min_count(column=women, least=5)"
     }
     assert found(men + women, wide) == {}
 
@@ -163,7 +161,7 @@ def test_a_rule_names_columns_in_any_script_by_an_escape() -> None:
         assert hint in found(obliging("min_group_rows(rows=9)"), known)["rows_counted"]
         assert found(obliging(hint), known) == {}
     wrong = found(obliging("min_count(column=Fälle, least=5)"), PolicyNames())["terms_malformed"]
-    assert wrong == "`column=Fälle` is not a parameter: write `column=F_x00E4_lle`"
+    assert wrong == "`column=Fälle` is not a valid parameter; use `column=F_x00E4_lle` instead"
     (year,) = lint(BASE + obliging("min_count(column=2024, least=5)"), PolicyNames())
     assert year.hint == "min_count(column=_x0032_024, least=5)"
 
@@ -173,7 +171,7 @@ def test_a_rule_that_refuses_all_that_it_is_for_is_named() -> None:
     (doubt,) = found(rows, names(AssetRule("*/visits", "counts"))).items()
     assert doubt == (
         "rows_by_unset",
-        "`*/visits` names no column that groups its rows, so this rule refuses everything there",
+        "`*/visits` does not specify a column to group rows by, so this rule refuses every step that writes it",
     )
     assert found(rows, names(AssetRule("*/visits", "counts", rows_by="inst"))) == {}
     assert found(rows, names(AssetRule("*/visits", "other"), AssetRule("*/v", "counts", rows_by="i"))) == {}
@@ -211,7 +209,9 @@ def test_rules_that_leave_no_column_of_an_asset_are_named(conditions: list[str],
     columns = (ColumnClass("patient", "name"), ColumnClass("age", "quasi"))
     rules = "".join(WITHHOLD % (f"r{i}", condition) for i, condition in enumerate(conditions))
     doubt = found(rules, names(AssetRule("*/v", "health", columns=columns))).get("nothing_left")
-    assert doubt == (said and f"`*/v`: {said} every column that the policy lists, so nothing is left")
+    assert doubt == (
+        said and f"`*/v`: {said} every column listed in the policy, so the output would have no columns"
+    )
     for other in (AssetRule("*/v", "other", columns=columns), AssetRule("*/v", "health")):
         assert "nothing_left" not in found(rules, names(other))
 
@@ -255,7 +255,8 @@ def test_an_approval_that_the_rule_does_not_read_is_named() -> None:
     reads = 'context.approvals.contains("office")'
     said = found(rule % ("clerk", reads), known)
     assert said == {
-        "need_without_effect": "this approval changes nothing: the rule reads approvals of office, not of clerk"
+        "need_without_effect": "this approval has no effect: the rule checks for approvals from office,"
+        " not from clerk"
     }
     assert found(rule % ("office", reads), known) == {}
     # An approval of a class counts for the class that it lies within.

@@ -64,7 +64,7 @@ def test_all_problems_are_told_up_to_a_bound() -> None:
     with pytest.raises(DecodeError) as caught:
         compile_rules("permit (principal, action, resource);\n" * (REPORTED_MAX + 3))
     said = str(caught.value)
-    assert said.startswith("policy rules: 1:1: annotation_missing: ")
+    assert said.startswith("invalid policy rules: 1:1: annotation_missing: ")
     assert said.count("annotation_missing") == REPORTED_MAX
     assert said.endswith("; and 3 more")
 

@@ -125,7 +125,7 @@ def test_ask_for_a_time_before_its_epoch_gets_no_vote(world: World) -> None:
     )
     answers = south.voter.handle(START, AskArrived(bent, sent.attached))
     (declined,) = [a for a in answers if isinstance(a, Decline)]
-    assert (declined.code, declined.detail) == ("epoch_other", "epoch 1 begins after t")
+    assert (declined.code, declined.detail) == ("epoch_other", "epoch 1 starts after the request time")
 
 
 def _under(ask: SignedRecord, world: World, epoch: bytes) -> Any:
@@ -163,7 +163,7 @@ def test_permit_of_an_epoch_that_was_followed_long_before(late: int) -> None:
     report = verify_bundle(export_bundle((made.id,), institute.holdings).encoded(), roots_of(world), engines)
     assert (report.level, report.epoch_number) == ("re-judged", 1)
     drafted, last = date_of(START), date_of(START + late)
-    noted = f"permits of epoch 0 from after epoch 1 was drafted ({drafted}): 1, the last of {last}"
+    noted = f"permits issued under epoch 0 after epoch 1 was drafted ({drafted}): 1, most recently on {last}"
     assert report.notes == ((noted,) if late > LEASE_S else ())
 
     now = START + late + 20

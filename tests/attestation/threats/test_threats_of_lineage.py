@@ -248,10 +248,10 @@ def test_ids_out_of_order_or_twice_are_unreadable(
     assert getattr(msgspec.structs.replace(body, **{field: (one, two)}), field) == (one, two)
     fields = {name: getattr(body, name) for name in form.__struct_fields__}
     for ids in ((two, one), (one, one)):
-        with pytest.raises(ValueError, match="does not ascend"):
+        with pytest.raises(ValueError, match="must be sorted in ascending order"):
             form(**{**fields, field: ids})
         # As a liar writes it, who asks no form.
         raw = {**msgspec.to_builtins(body, builtin_types=(bytes,), order="sorted"), field: list(ids)}
         written = encode({name: value for name, value in raw.items() if value not in ((), [], 0, "")})
-        with pytest.raises(DecodeError, match="does not ascend"):
+        with pytest.raises(DecodeError, match="must be sorted in ascending order"):
             decode(written, form, BODY_BYTES_MAX)
