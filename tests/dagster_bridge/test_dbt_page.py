@@ -60,7 +60,7 @@ def take_run(port: int, file: Path) -> None:
         page.goto(f"http://127.0.0.1:{port}/runs")
         page.locator("a[href*='/runs/']").first.click()
         page.get_by_role("button", name="Skip").click()
-        page.locator("input[placeholder*='Filter']").last.fill("does not build")
+        page.locator("input[placeholder*='Filter']").last.fill("will skip")
         page.locator("text=Finished dbt command").wait_for(state="hidden")
         page.screenshot(path=file, clip={"x": 0, "y": 0, "width": 1280, "height": 370})
         browser.close()
@@ -94,9 +94,9 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
     assert len(said) == 11
-    Typed(
-        "", "the run", ("dbt does not build 1 of the selected models", "contacts: contact_data")
-    ).require_shown(said[-3])
+    Typed("", "the run", ("dbt will skip 1 of the selected models", "contacts: contact_data")).require_shown(
+        said[-3]
+    )
     with duckdb.connect(place / "clinic/clinic.duckdb", read_only=True) as database:
         assert database.sql("show tables").fetchall() == [("partner_export",), ("patients",)]
         assert database.sql("from partner_export").fetchall() == [("north", 306)]

@@ -27,7 +27,12 @@ RULE = re.compile(
 )
 RULES = RULE.findall(PAGE)
 AFTER = "after"
-NEEDS = {"approval": "an approval", "launch_ticket": "a ticket", "code_review": "a review"}
+NEEDS = {
+    "approval": "an approval",
+    "launch_ticket": "a ticket",
+    "code_review": "a review",
+    "tier": "a higher tier",
+}
 
 
 def block(language: str) -> str:

@@ -31,10 +31,9 @@ PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
 REFERENCE = (Path(__file__).parents[2] / "docs/policy-reference.md").read_text()
 OBLIGATIONS = dict(re.findall(r"^\| `(.+)` \| `(\w+\(.+\))` \|$", REFERENCE, re.MULTILINE))
 """The obligation that each line of the page becomes."""
-EXAMPLES = [
-    (OBLIGATIONS[line], table)
-    for line, table in re.findall(r"^`(.+)`\n\n```text\n((?:.+\n)+?)```", PAGE, re.MULTILINE)
-]
+EXAMPLE = re.compile(r"^(.+)\n```\n(?:(?!```).*\n)+```text\nbefore +\| +after\n((?:.+\n)+?)```", re.MULTILINE)
+"""Matches the last setting of a TOML block, and the before-and-after table that follows the block."""
+EXAMPLES = [(OBLIGATIONS[line], table) for line, table in EXAMPLE.findall(PAGE)]
 IN_WORDS = [
     ("coarser(columns=admitted, to=month)", "admitted | admitted\n1984-03-12 | 1984-03"),
     ("coarser(columns=zip, first=2)", "zip | zip\n01067 | 01"),
@@ -104,7 +103,7 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
     table = pa.table(made)
     require_within(result_in(table), permit(obliges, names))
     if obliges.startswith(("pseudonym", "coarser", "fixed")):
-        with pytest.raises(UnwritableError, match="that the permit replaces"):
+        with pytest.raises(UnwritableError, match="have not been replaced as the permit"):
             require_within(result_in(pa.table(columns)), permit(obliges, names))
 
 
@@ -152,7 +151,7 @@ def test_equal_values_have_one_pseudonym_and_one_year() -> None:
     for same in ([midnight], [midnight.astimezone(UTC)], ["1999-12-31"], [midnight.isoformat()], [1999]):
         assert changed("coarser(columns=x, to=year)", x=same) == {"x": [1999]}
     for unfit in ([19991231], ["31.12.1999"], [[1999]], [True]):
-        with pytest.raises(UnwritableError, match="the column 'x'") as caught:
+        with pytest.raises(UnwritableError, match="column 'x'") as caught:
             changed("coarser(columns=x, to=year)", x=unfit)
         assert "1999" not in str(caught.value)
 
@@ -168,7 +167,7 @@ def test_a_class_becomes_columns_or_nothing_is_written() -> None:
         permit("fixed(class=identifier)", ["id"], names_columns=False),
         permit("without_flagged(class=opt_out)", ["id"]),
     ):
-        with pytest.raises(UnwritableError, match="its columns are not known"):
+        with pytest.raises(UnwritableError, match="the columns with that class are unknown"):
             restricted(table, unmet)
     with pytest.raises(UnwritableError, match="no such column"):
         restricted(table, permit("pseudonym(columns=patient_id)", []))
@@ -202,7 +201,7 @@ def test_lint_finds_obligations_that_do_nothing() -> None:
 
 
 def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
-    with pytest.raises(UnwritableError, match="apply the list before the pseudonym"):
+    with pytest.raises(UnwritableError, match="Apply the list before the column is pseudonymized"):
         changed("without_listed(column=x, list=withdrawals)", **changed("pseudonym(columns=x)", x=[4712]))
 
 
@@ -213,7 +212,7 @@ def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
     permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
     for column in ([hidden, None], [None]):
         assert not restricted(pa.table({"x": column}), permitted).table.num_rows
-    with pytest.raises(UnwritableError, match="the list holds pseudonyms"):
+    with pytest.raises(UnwritableError, match="the list contains pseudonyms"):
         restricted(pa.table({"x": [4712]}), permitted)
 
 

@@ -22,7 +22,7 @@ print(connection.sql("from partner_export").columns)
 def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
     terminal = QuickTerminal(place)
     try:
-        for step in steps_of(PAGE.partition("### Names and connections")[0]):
+        for step in steps_of(PAGE.partition("### Table names and connections")[0]):
             if isinstance(step, Written):
                 (place / step.name).write_text(step.text)
             else:
