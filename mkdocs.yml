@@ -25,15 +25,15 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
 
 nav:
-  - Start:
+  - Get started:
       - Overview: index.md
       - Install: install.md
       - Quickstart: quickstart.md
       - Concepts: concepts.md
-      - Supported and enforced where: support.md
+      - Supported tools: support.md
   - Govern a pipeline:
       - Dagster: dagster.md
-      - Dagster's launch gate: launch.md
+      - Dagster launch gate: launch.md
       - Stores and IO managers: stores.md
       - Warehouses: warehouses.md
       - Spark: spark.md
@@ -42,33 +42,33 @@ nav:
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md
   - Write rules:
-      - Closed exports: exports.md
+      - Exports and allowlists: exports.md
       - Masking and row filters: masking.md
-      - Withdrawals: withdrawals.md
+      - Consent withdrawals: withdrawals.md
       - Policies: policies.md
       - Rule cookbook: rules.md
   - Develop and roll out:
       - Local development: dev.md
-      - Previews of pull requests: previews.md
+      - Pull request previews: previews.md
       - Audit mode: audit-mode.md
   - Work with partners:
       - Invite a partner: invite.md
-      - Found a coalition: coalitions.md
+      - Create a coalition with files: coalitions.md
       - Join with files: join.md
       - Change a coalition: change-coalition.md
       - Share data: share-data.md
-      - Ask all sites: pool.md
+      - Pooled queries: pool.md
       - Offer a table: offer.md
-      - Seal data: sealing.md
+      - Encrypt data (sealing): sealing.md
       - Combine coalitions: recognition.md
   - People and agents:
       - Keys and credentials: access.md
       - Approvals: approvals.md
       - Code reviews: code-review.md
-      - Agents: agents.md
+      - AI agents: agents.md
   - Audit:
       - Audit log and lineage: audit.md
-      - Witnessed history: witnesses.md
+      - Log witnesses: witnesses.md
       - Export formats: formats.md
   - Operate:
       - Run a node: operate.md
@@ -79,15 +79,15 @@ nav:
       - Infrastructure review: infrastructure.md
       - Guarantees and limits: threats.md
       - Trust tiers and attestation: attestation.md
-  - Look up:
-      - Rare cases:
+  - Reference:
+      - Advanced topics:
           - dagster-reference.md
           - stores-reference.md
           - sql-reference.md
           - policy-reference.md
           - sharing-reference.md
           - node-reference.md
-      - Reference:
+      - Commands, settings, and APIs:
           - reference/commands.md
           - reference/settings.md
           - reference/rule-attributes.md
