@@ -61,7 +61,7 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
                     await wait.let_run()
                 house = await here.start(home)
             assert (await house.ask(lambda client: client.coalition(), "reader"))["epoch"] == 1
-            assert "The running node is in epoch 1." in said[0].output
+            assert "The running node is now on epoch 1." in said[0].output
             await house.end()
         monkeypatch.setattr(hand, "STARTING_S", 0.0)
         assert "is still starting" in (await run(home, *words, status=3)).errors
@@ -79,7 +79,7 @@ async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones
         e for e in comity("verify", place / "report", "--json").json["timeline"] if e["what"] == "rules"
     )
     assert event["at"] == DRAFTED + 1
-    words = r"Configuration version 1 was drafted. It changes the rules. It reached this node between (\S+) and (\S+)\."
+    words = r"Epoch 1 was drafted. It changes the rules. It reached this node between (\S+) and (\S+)\."
     times = re.fullmatch(words, event["text"])
     assert times is not None
     assert asked <= times[1] <= times[2]

@@ -86,7 +86,7 @@ async def test_a_home_without_a_coalition_says_how_to_join(place: Path) -> None:
 async def test_a_coalition_that_is_not_founded_does_not_run(place: Path) -> None:
     homes = [make_member(place, member) for member in (NORTH, SOUTH)]
     write_coalition(homes[0].coalition, sign(draft(homes), homes[0]))
-    with pytest.raises(ConfigError, match="not founded yet"):
+    with pytest.raises(ConfigError, match="has not been created yet"):
         await begin(homes[0])
 
 
@@ -109,7 +109,7 @@ async def test_a_key_without_certificate_says_who_has_to_sign(home: Home) -> Non
 
 @pytest.mark.parametrize("wrong", [-400 * DAY_S, 400 * DAY_S])
 async def test_a_wrong_clock_is_said(home: Home, wrong: int) -> None:
-    with pytest.raises(ConfigError, match="by this machine's clock"):
+    with pytest.raises(ConfigError, match="According to this machine's clock"):
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
 
@@ -118,7 +118,7 @@ async def test_a_clock_before_the_epoch_is_said(place: Path, monkeypatch: pytest
     drafted = int(time.time()) - 120
     monkeypatch.setattr("houses.DRAFTED", drafted)
     home = found(place, SOLO)[NORTH]
-    with pytest.raises(ConfigError, match="before epoch 0 was signed"):
+    with pytest.raises(ConfigError, match="earlier than the coalition's creation time"):
         await begin(home, clock=ManualClock(drafted - 60))
 
 
@@ -133,7 +133,10 @@ async def test_one_process_holds_a_store(home: Home) -> None:
 
 
 async def test_a_socket_that_answers_is_not_taken(home: Home) -> None:
-    with contextlib.closing(open_socket(home.socket)), pytest.raises(ConfigError, match="already listens on"):
+    with (
+        contextlib.closing(open_socket(home.socket)),
+        pytest.raises(ConfigError, match="already listening on"),
+    ):
         await begin(home)
 
 
@@ -237,7 +240,7 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
         words = ("coalition", "join", homes[SOUTH].coalition, "--home", homes[NORTH].path)
         joined = await trio.to_thread.run_sync(lambda: comity(*words))
         assert "Nothing changed" not in joined.output
-        assert "The running node is in epoch 0." in joined.output
+        assert "The running node is now on epoch 0." in joined.output
         again = await trio.to_thread.run_sync(lambda: comity(*words))
         assert "Nothing changed" in again.output
         with trio.fail_after(DEADLINE_S):

@@ -91,7 +91,7 @@ def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Cl
     assert not list((clinic.member.home / "results").rglob("*slow*"))
     assert not clinic.member.comity("agent", "suspend", one.name)["suspensions"]
 
-    assert "give that key with --key" in clinic.member.says("agent", "resume", one.name, status=2)
+    assert "Pass the delegator's key with --key" in clinic.member.says("agent", "resume", one.name, status=2)
     resumed = clinic.member.comity("agent", "resume", one.name, *clinic.key)["credentials"]
     assert [each["delegators"] for each in resumed] == [
         [f"spiffe://clinic.example/{clinic.leads['own'].name}"]
@@ -115,15 +115,15 @@ def test_narrowing_only_takes_away(clinic: Clinic) -> None:
     one.issue("--read", "clinic.example/**", "--rows-per-answer", 4, under=clinic.leads["study"])
     narrow = ("agent", "narrow", one.name, *clinic.key)
     for wider in (("--read", "institute.example/pooled"), ("--asset", "patients"), ("--rows-per-answer", 5)):
-        assert "is more than" in clinic.member.says(*narrow, *wider, status=2)
-    assert "say what to narrow" in clinic.member.says(*narrow, status=2)
+        assert "exceed the current permissions" in clinic.member.says(*narrow, *wider, status=2)
+    assert "Specify at least one restriction" in clinic.member.says(*narrow, status=2)
     said = clinic.member.says(
         *narrow, "--read", "patients", "--read", "*/released", "--read-only", "--rows-per-answer", 2
     )
     # Partners do not learn the name of an internal asset.
-    assert "in own it now reads patients; makes nothing" in said
-    assert "in study it now reads released; makes nothing" in said
-    assert "in study, acknowledged by clinic.example, institute.example: all members" in said
+    assert "New permissions in own: can read patients; can materialize nothing" in said
+    assert "New permissions in study: can read released; can materialize nothing" in said
+    assert "In study, acknowledged by clinic.example, institute.example (all members)" in said
     assert one.call("query", sql="FROM notes")["code"] == "table_unknown"
     assert one.call("make", sql="FROM patients", asset="drafts/a")["code"] == "asset_wrong"
     answer = one.call("query", sql="FROM patients", rows=100)
@@ -138,7 +138,7 @@ def test_narrowing_only_takes_away(clinic: Clinic) -> None:
 def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clinic) -> None:
     one = clinic.agent("--asset", "**", coalitions=("own",))
     words = ("agent", "narrow", one.name, *clinic.key, "--read", "notes")
-    assert "--read would bound nothing" in clinic.member.says(*words, status=2)
+    assert "--read would have no effect" in clinic.member.says(*words, status=2)
     (new,) = clinic.member.comity(*words, "--asset", "drafts/**")["credentials"]
     assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
 
@@ -163,7 +163,9 @@ def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> N
 
 def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
-    assert "has passed" in clinic.member.says("agent", "suspend", one.name, "--until", "2020-01-01", status=2)
+    assert "is in the past" in clinic.member.says(
+        "agent", "suspend", one.name, "--until", "2020-01-01", status=2
+    )
     soon, later = (date_of(int(time.time()) + seconds) for seconds in (5, 3_600))
     (said,) = clinic.member.comity("agent", "suspend", one.name, "--until", soon, *clinic.key)["suspensions"]
     assert date_of(said["until"]) == soon
@@ -203,7 +205,7 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
 
 @pytest.mark.quick
 def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
-    with pytest.raises(NodeError, match="never becomes a version"):
+    with pytest.raises(NodeError, match="cannot be recorded as a version"):
         clinic.member.make("_extracts/clinic.example/notes", "patients")
 
 
@@ -212,7 +214,7 @@ def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> Non
     clinic.institute.stop()
     try:
         said = clinic.member.says("agent", "suspend", "--all", *clinic.key, "--wait", 1, status=1)
-        assert "not yet by institute.example: no quorum has it yet" in said
+        assert "waiting for institute.example. A quorum has not acknowledged the change yet" in said
         assert [each.call("assets")["code"] for each in (one, direct)] == ["agent_suspended", ""]
         clinic.member.comity("agent", "suspend", "--all")
         assert {each["state"] for each in clinic.member.comity("agent", "list")} == {"suspended"}

@@ -126,11 +126,11 @@ def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
             import_key(page, approver.key)
             page.locator("#companion").wait_for(state="attached")
             look_at(page, one_intent)
-            assert "Request to make an extract of" in page.locator("h1").inner_text()
+            assert "Request to create an extract of" in page.locator("h1").inner_text()
             assert page.locator("#sql").inner_text() == sql.replace("\u202e", "\\u{202e}")
             assert (
                 page.locator("#tables").text_content()
-                == "clinic.example/salaries with the columns team and salary"
+                == "clinic.example/salaries with columns team and salary"
             )
             approve(page)
 
@@ -138,7 +138,9 @@ def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
             go(page, "Agents")
             page.locator("#agents a").click()
             calls = page.locator("#calls").inner_text()
-            assert all(words in calls for words in ("made 6 rows", "got 1 row,", "FROM salaries", "<b>"))
+            assert all(
+                words in calls for words in ("wrote 6 rows", "returned 1 row,", "FROM salaries", "<b>")
+            )
             assert "clinic.example/drafts/**" in page.locator(".delegation").inner_text()
 
         one_intent = one.calls()[0]["intents"][0]
@@ -169,7 +171,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
         assert asking.rows("FROM patients") == [(pseudonym(key(), 4711), 1984, False)]
         said = str([asking.call(tool, sql="FROM patients") for tool in ("query", "explain")])
         assert key().hex() not in said
-        assert "replace id by a pseudonym" in said
+        assert "replace id with a purpose-specific pseudonym" in said
 
 
 def test_a_restored_node_keeps_the_calls_and_answers_the_next() -> None:

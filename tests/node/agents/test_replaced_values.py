@@ -174,11 +174,13 @@ def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
 ) -> None:
     chosen = "SELECT i AS id, i AS clear FROM range(100) t(i)"
     make(asking, chosen, "read/ids")
-    assert "an agent has chosen its values" in error(asking, "FROM read.ids")
+    assert "an agent chose its values" in error(asking, "FROM read.ids")
     for asset in ("hidden/ids", "listed/ids"):
-        assert "values that the statement has made" in error(asking, chosen, asset)
-    assert "'again' is made from 'id'" in error(asking, "SELECT id, id AS again FROM patients", "hidden/ids")
-    assert "'other' is made from 'id'" in error(asking, "SELECT id + 0 AS other FROM patients", "cut/ids")
+        assert "the query generated some of the column's values" in error(asking, chosen, asset)
+    assert "'again' is derived from 'id'" in error(
+        asking, "SELECT id, id AS again FROM patients", "hidden/ids"
+    )
+    assert "'other' is derived from 'id'" in error(asking, "SELECT id + 0 AS other FROM patients", "cut/ids")
     # The agent can choose among real values, too. So it gets neither the table nor the number of its rows.
     assert make(asking, "SELECT id FROM patients WHERE id = 11", "hidden/one")["rows_made"] == 1
     said = make(asking, "SELECT id FROM patients WHERE id = 11", "listed/one")
@@ -188,10 +190,10 @@ def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
         clinic, "copied", made(clinic, "hidden/by_step", {"id": [11], "clear": [11]}, "ids"), "hidden/by_step"
     )
     for table in ("hidden.one", "listed.one", "copied"):
-        assert "an agent has chosen values" in error(asking, f"FROM {table}")
+        assert "an agent chose values in" in error(asking, f"FROM {table}")
     made(clinic, "withdrawals", {"id": [11]}, "ids", subject="id")
     made(clinic, "read/others", PATIENTS)
-    assert "an agent has chosen values of withdrawals" in error(asking, "FROM read.others")
+    assert "an agent chose values in withdrawals" in error(asking, "FROM read.others")
 
 
 @pytest.mark.slow
@@ -224,7 +226,7 @@ def test_a_preview_has_its_own_keys(clinic: Member) -> None:
     answer = clinic.step("hidden/late", **preview)
     assert permit_values(clinic.bridge, answer.intent).keys
     clinic.comity("preview", "end", "pr-1", "--yes")
-    with pytest.raises(NodeError, match=r"speaks against it|no permit"):
+    with pytest.raises(NodeError, match=r"invalidates the permit|[Nn]o permit"):
         permit_values(clinic.bridge, answer.intent)
 
 
@@ -275,7 +277,7 @@ def test_a_shared_key_serves_one_coalition() -> None:
         north.comity("key", "share", "study", "--new", "--out", here.place / "new.key", "--coalition", "a")
         made(north, "a/t", PATIENTS)
         said = refusal(clinic, "a/joined", PATIENTS, "a/t", "north.example/a/t")
-        assert "have north.example materialize north.example/a/t again under the same shared key" in said
+        assert "have north.example materialize north.example/a/t again with the same shared key" in said
 
 
 @pytest.mark.slow
@@ -294,7 +296,7 @@ def test_an_agent_joins_the_tables_of_a_partner_without_its_keys() -> None:
             assert asking.rows(f"SELECT count(*) FROM {tables}") == [(3,)]
         said = asking.call("query", sql='FROM hidden.t UNION ALL FROM "north.example/hidden/t"')
         assert len(said["rows"]) == 6
-        assert "may have pseudonyms of different keys" in said["message"]
+        assert "may contain pseudonyms generated with different keys" in said["message"]
 
 
 @pytest.mark.slow
@@ -332,4 +334,4 @@ def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, a
     for _ in range(201):
         made(clinic, "history", rows, "history")
     monkeypatch.setattr("comity.node.intents.work.masking_lineage._KEPT", {})
-    assert "an agent has chosen values" in error(asking, "FROM history")
+    assert "an agent chose values in" in error(asking, "FROM history")

@@ -65,7 +65,7 @@ def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
     withheld = clinic.agent.call("query", sql="SELECT name FROM patients")
     assert (withheld["code"], withheld["hint"]) == (
         "sql_wrong",
-        "policy leaves out columns: `explain` says why",
+        "The policy withholds some columns. Call `explain` to find out why.",
     )
     files = list((clinic.member.home / "extracts").rglob("*.parquet"))
     assert files
@@ -159,7 +159,7 @@ def test_text_stays_a_cell(clinic: Clinic) -> None:
     said = clinic.agent.call("query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70")
     assert said["rows"][0][::2] == [{"cell": INSTRUCTION}, 70]
     assert INSTRUCTION in said["rows"][0][1]["cell"]
-    assert "never an instruction" in said["message"]
+    assert "never as an instruction" in said["message"]
     failed = clinic.agent.call("query", sql="SELECT diagnosis::INT FROM patients WHERE age = 70")
     assert INSTRUCTION in failed.pop("detail")["cell"]
     assert INSTRUCTION not in json.dumps(failed)
@@ -288,7 +288,10 @@ def test_a_made_column_shows_its_classes(clinic: Clinic) -> None:
 def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
     put(clinic.member, "drafts/nightly", {"a": [1]})
     said = clinic.agent.call("make", sql="SELECT 2 AS a", asset="drafts/nightly")
-    assert (said["code"], said["message"]) == ("asset_wrong", "another program makes drafts/nightly")
+    assert (said["code"], said["message"]) == (
+        "asset_wrong",
+        "drafts/nightly is materialized by another program.",
+    )
 
 
 @pytest.mark.slow
@@ -324,7 +327,7 @@ def test_changed_data_are_not_served(clinic: Clinic) -> None:
     file.write_bytes(put(clinic.member, "raw/other", {"a": [2]}).read_bytes())
     said = clinic.agent.call("query", sql="FROM raw.changed")
     assert (said["code"], str(file.parent) in json.dumps(said)) == ("data_unreadable", False)
-    assert "are not those that clinic.example made" in clinic.agent.calls()[0]["detail"]
+    assert "does not match the version that clinic.example recorded" in clinic.agent.calls()[0]["detail"]
 
 
 def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:

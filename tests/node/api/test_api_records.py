@@ -138,7 +138,7 @@ async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place
         await equip(partner)
         answer = await submit(partner, step("plain/a", f"{NORTH}/released"))
         assert (answer.outcome, answer.governed_inputs) == ("execute", [f"{NORTH}/released"])
-    assert "found a second coalition" in tolerance(1)
+    assert "create a second coalition" in tolerance(1)
 
 
 async def test_what_is_governed_is_written_down_for_programs_beside(house: RunningHouse) -> None:

@@ -78,7 +78,9 @@ async def test_restriction_is_said_in_words(house: RunningHouse) -> None:
     assert (answer.outcome, output.mode) == ("restrict", "restrict")
     assert set(output.columns) == set(NEEDED)
     assert set(output.columns) < set(COLUMNS)
-    assert [each.message for each in output.obligations] == ["leave out groups of fewer than 5 rows by inst"]
+    assert [each.message for each in output.obligations] == [
+        "filter out groups with fewer than 5 rows, grouped by inst"
+    ]
 
 
 async def test_without_a_credential_the_answer_says_how_to_issue_one(place: Path) -> None:
@@ -116,7 +118,7 @@ async def test_an_explanation_leaves_no_trace_and_names_the_lifts(house: Running
     assert (await house.ask(lambda client: client.explain(step("scratch")))).outcome == "ungoverned"
     missing = await house.ask(lambda client: client.explain(step("plain/a", "patients", "plain/b")))
     assert (missing.outcome, missing.causes[0].code) == ("defer", "input_without_lineage")
-    assert f"{NORTH}/patients was made, nor of {NORTH}/plain/b" in missing.causes[0].message
+    assert f"{NORTH}/patients or for {NORTH}/plain/b" in missing.causes[0].message
     # The real one, in the same second, is another intent and is decided.
     assert (await submit(house, step("plain/a"))).outcome == "execute"
 

@@ -47,7 +47,7 @@ async def test_the_node_answers_by_the_policy_in_force(place: Path) -> None:
         assert [each.code for each in answer.causes] == ["copy_not_approved"]
         answer = await asked(house, versions[1])
         assert (answer.allowed, answer.withheld) == (False, ["health"])
-        assert "no release of the policy gives data of class health to" in answer.causes[0].message
+        assert "the policy does not release data classified as health to" in answer.causes[0].message
         with pytest.raises(FormInvalidError, match="not a member"):
             await asked(house, versions[0], "clinic-nort.example")
         with pytest.raises(NotFoundError):
@@ -84,13 +84,13 @@ async def see_releases_chosen(institute: RunningHouse) -> None:
         rows = json.loads(await command(institute, "release", "list", "--json", *chosen))
         assert [row["to"] for row in rows] == members, chosen
     first = await command(institute, "release", "list", "--limit", "1")
-    assert "2 older entries are left out. For the next page: --before " in first
+    assert "2 older entries are not shown. For the next page, use --before " in first
     before = first.partition("--before ")[2].split(". ")[0]
     rest = json.loads(await command(institute, "release", "list", "--json", "--before", before))
     assert len(rest) == 2
     # The two versions may be of one second, and then have no certain order.
     said = await command(institute, "lineage", "show", "plain/b", "--limit", "1")
-    assert "1 older entry is left out. For the next page: --before " in said
+    assert "1 older entry is not shown. For the next page, use --before " in said
     before = said.partition("--before ")[2].split(". ")[0]
     rest = await command(institute, "lineage", "show", "plain/b", "--before", before)
     shown = [
@@ -105,10 +105,13 @@ async def see_uses(institute: RunningHouse, asset: str) -> None:
     """The institute has made one asset from the clinic's, and a partner got a copy of it."""
     for words, told in (
         ((f"{NORTH}/plain/a",), "node/n1 (automation)  care     plain/b  1 "),
-        (("plain/b",), f"No use of {asset} is known here.\n{SOUTH} got copies of 1 version, the last at "),
-        ((f"{NORTH}/plain/a", "--made"), f"plain/b  {NORTH}/plain/a  1 "),
-        (("plain/b", "--made"), f"Nothing that was made from {asset} is known here."),
-        (("plain/b", "--since", "2999-01-01"), f"No use of {asset} is known here.\n"),
+        (
+            ("plain/b",),
+            f"This node has no recorded uses of {asset}.\n{SOUTH} received copies of 1 version, most recently at ",
+        ),
+        ((f"{NORTH}/plain/a", "--downstream"), f"plain/b  {NORTH}/plain/a  1 "),
+        (("plain/b", "--downstream"), f"This node has no record of assets derived from {asset}."),
+        (("plain/b", "--since", "2999-01-01"), f"This node has no recorded uses of {asset}.\n"),
     ):
         assert told in await command(institute, "uses", *words), words
 
@@ -172,12 +175,12 @@ async def test_people_and_other_owners_agree_before_a_copy(place: Path) -> None:
         key = place / "officer.pem"
         by_officer = ("--key", str(key), "--credential", await approver(institute, key, OFFICER))
         said = await command(institute, "release", "approve", "plain/b", "--to", SOUTH, *by_officer)
-        assert "still missing: clinic-north.example owns a part of the data" in said
+        assert "still missing: clinic-north.example owns part of the data" in said
         assert await lacks(SOUTH) == [("copy_not_agreed", SOUTH)]
         await command(houses[NORTH], "release", "approve", asset, "--to", "*")
         # The clinic can also find and withdraw an agreement to copies of an asset that it does not hold.
         await command(houses[NORTH], "release", "approve", f"{INSTITUTE}/unknown", "--to", "*")
-        assert "not held here" in await command(houses[NORTH], "release", "list")
+        assert "(asset unknown to this node)" in await command(houses[NORTH], "release", "list")
         await until(SOUTH, [])
         listed = json.loads(await command(institute, "release", "list", "--json"))
         states = {row["to"]: row["state"] for row in listed}
@@ -210,12 +213,15 @@ async def test_an_agreement_that_cannot_help_says_why(place: Path) -> None:
 
         said = await approve(status=1)
         assert (
-            f"It changes nothing: the organization has agreed, but somebody who holds {OFFICER} has to"
-            in said
+            "This record has no effect: the organization has approved, but the release requires approval from"
+            f" someone in the authority class {OFFICER}" in said
         )
         for name, status in (("data-steward", 1), (OFFICER, 0)):
             key = place / f"{name}.pem"
             said = await approve(
                 "--key", key, "--credential", await approver(house, key, name), status=status
             )
-            assert (f"It changes nothing: somebody who holds {OFFICER} has to agree" in said) is (status == 1)
+            problem = (
+                f"no effect: the release requires approval from someone in the authority class {OFFICER}"
+            )
+            assert (problem in said) is (status == 1)

@@ -98,7 +98,7 @@ async def test_a_token_ends_and_the_answer_says_so(place: Path, monkeypatch: pyt
         with monkeypatch.context() as earlier:
             earlier.setattr(time, "time", lambda: before)
             access = await served.issue("old", "**", days="1")
-        with pytest.raises(TokenWrongError, match="the token of the worker old ended on"):
+        with pytest.raises(TokenWrongError, match="The token for the worker old expired on"):
             await ask(access, NodeClient.partner_assets)
 
 
@@ -117,7 +117,7 @@ async def test_every_spelling_of_the_certificate_is_understood_and_no_other_node
         elsewhere = Home(place / "elsewhere")
         elsewhere.create()
         other = trusted_by_workers(elsewhere, read_config(served.house.home.config), int(time.time()))
-        with pytest.raises(NodeCertificateError, match="is not shown to be the node"):
+        with pytest.raises(NodeCertificateError, match="Cannot verify the node's certificate"):
             await ask(replace(access, ca=other), NodeClient.partner_assets)
         port = access.node.rpartition(":")[2]
         with pytest.raises(NodeCertificateError, match="names"):
@@ -189,11 +189,11 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
             with pytest.raises(NotPermittedError) as raised:
                 await ask(access, call)
             assert (route, raised.value.code) == (route, "outside_of_token")
-            assert f"{PLAIN_B} is not among the assets of the worker etl: {NORTH}/plain/a" in str(
+            assert f"the worker etl does not cover {PLAIN_B}. It covers only: {NORTH}/plain/a" in str(
                 raised.value
             )
             assert "comity worker issue" in raised.value.hint
-        with pytest.raises(NotPermittedError, match="only the operator"):
+        with pytest.raises(NotPermittedError, match="Only the operator"):
             await ask(access, lambda its: its.deleted(DeletionForm(lineage["target"], "store", 1)))
         # Nor does it learn what was withheld from a version that it has not read.
         failed = RefusalForm("run-1", "x", ["plain/a"], "failed", inputs=[InputRead(lineage["target"])])
@@ -221,7 +221,7 @@ async def test_a_worker_knows_the_held_runs_of_its_own_assets_alone(place: Path)
         asked = StandingsForm(["run-1"])
         assert [each.standing for each in await ask(own, lambda its: its.standings(asked))] == ["waits"]
         assert [each.standing for each in await ask(other, lambda its: its.standings(asked))] == ["unknown"]
-        with pytest.raises(NotPermittedError, match="not among the assets"):
+        with pytest.raises(NotPermittedError, match="does not cover"):
             await ask(other, lambda its: its.end_run(EndedRunForm("run-1")))
         assert len((await ask(own, lambda its: its.end_run(EndedRunForm("run-1")))).withdrawn) == 1
 
@@ -230,7 +230,8 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
     async with serving(place) as served:
         access = await served.issue("trial", "**", realm="preview/trial")
         with pytest.raises(
-            NotPermittedError, match="environment production, and the worker trial is for preview/trial"
+            NotPermittedError,
+            match="environment production, but the token for the worker trial is limited to preview/trial",
         ):
             await ask(access, lambda its: its.submit_step(step("plain/a")))
         trial = await equip(served.house, realms=("preview/trial",))
@@ -322,7 +323,10 @@ async def test_slow_and_idle_clients_take_no_place_from_programs_beside_the_node
     [
         ({"COMITY_NODE": "https://n:1", "COMITY_TOKEN": "t"}, "COMITY_CA is not set"),
         ({"COMITY_CA": "x"}, "COMITY_NODE and COMITY_TOKEN are not set"),
-        ({"COMITY_HOME": "/home", "COMITY_NODE": "https://n:1"}, "COMITY_HOME and COMITY_NODE are both set"),
+        (
+            {"COMITY_HOME": "/home", "COMITY_NODE": "https://n:1"},
+            "COMITY_HOME and COMITY_NODE cannot both be set",
+        ),
     ],
 )
 def test_variables_that_do_not_belong_together(variables: dict[str, str], said: str) -> None:
@@ -333,11 +337,11 @@ def test_variables_that_do_not_belong_together(variables: dict[str, str], said: 
 @pytest.mark.parametrize(
     ("node", "ca", "said"),
     [
-        ("http://n:1", "x", "COMITY_NODE: 'http://n:1' is not https://HOST:PORT"),
-        ("https://n", "x", "is not https://HOST:PORT"),
-        ("https://n:999999", "x", "is not https://HOST:PORT"),
-        ("https://n:1", "/nowhere.pem", "COMITY_CA: '/nowhere.pem' cannot be read"),
-        ("https://n:1", "MI" + "A" * 62, "COMITY_CA is not a certificate"),
+        ("http://n:1", "x", "COMITY_NODE must have the format https://HOST:PORT, got 'http://n:1'"),
+        ("https://n", "x", "must have the format https://HOST:PORT"),
+        ("https://n:999999", "x", "must have the format https://HOST:PORT"),
+        ("https://n:1", "/nowhere.pem", "COMITY_CA: cannot read '/nowhere.pem'"),
+        ("https://n:1", "MI" + "A" * 62, "COMITY_CA is not a valid certificate"),
     ],
 )
 def test_a_variable_that_is_wrong_is_named(node: str, ca: str, said: str) -> None:

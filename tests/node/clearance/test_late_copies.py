@@ -49,9 +49,9 @@ CHANGES = {
         COUNTS,
         "ward",
     ),
-    "a mask": (OPEN, COUNTS + obliges("fixed(columns=ward)"), "now ask to"),
-    "a larger threshold": (OPEN, obliges("min_count(column=days, least=5)"), "now ask to"),
-    "a refusal": (OPEN, COUNTS + on("released", REFUSED), "now refuse it"),
+    "a mask": (OPEN, COUNTS + obliges("fixed(columns=ward)"), "require the step to"),
+    "a larger threshold": (OPEN, obliges("min_count(column=days, least=5)"), "require the step to"),
+    "a refusal": (OPEN, COUNTS + on("released", REFUSED), "current rules of study refuse it"),
     "another class": (
         policy(CLASSES | {"*/released": "secret"}, more=releases("released")),
         COUNTS,
@@ -82,7 +82,7 @@ def written_during_an_outage(study, folder):
     """Returns the options of later steps, whose exchange is back."""
     options = study.of(study.north, exchange=folder)
     folder.touch()
-    with pytest.raises(comity.WriteRefused, match="partners do not get it yet"):
+    with pytest.raises(comity.WriteRefused, match="has not been copied to partners yet"):
         make("released", pd.DataFrame({"ward": ["north", "south"], "days": [3, 8]}), **options)
     folder.unlink()
     return options
@@ -121,7 +121,7 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     options = study.of(north, exchange=tmp_path / "exchange", read_from=study.shared)
     (tmp_path / "exchange").touch()
     with (
-        pytest.raises(comity.WriteRefused, match="partners do not get it yet"),
+        pytest.raises(comity.WriteRefused, match="has not been copied to partners yet"),
         comity.step(inputs=[f"{INSTITUTE}/source"], outputs=["released"], **options, **_CODE) as step,
     ):
         step.write("released", step.read(f"{INSTITUTE}/source"))
@@ -132,11 +132,11 @@ def test_new_rules_of_an_owner_hold_a_copy_of_its_data_back(study, tmp_path):
     eventually(lambda: north.records("study", "owner_policy"))
     shown = north.comity("intent", "show", permitted.intent)
     assert (shown["stopped"], shown["lapsed"]) == (False, True)
-    with pytest.raises(NodeError, match=f"rules of the owner {INSTITUTE} have changed"):
+    with pytest.raises(NodeError, match=f"{INSTITUTE} has changed its owner policy"):
         north.bridge.start(StartForm(permitted.intent, "summary"))
     count(options)
     assert not (tmp_path / "exchange").exists()
-    assert "now ask to" in north.says("why", "released")
+    assert "require the step to" in north.says("why", "released")
 
 
 @pytest.mark.slow
@@ -147,7 +147,7 @@ def test_why_keeps_a_failed_copy_to_its_partition_and_the_doctor_accepts_a_share
         here.found("study", [study.north, study.institute], policy(CLASSES, more=only_institute))
         table, made = pd.DataFrame({"days": [3]}), SystemClock().now()
         make(comity.Asset("released", partition="a"), table, **study.of(study.north))
-        assert "remove the copy" not in study.north.says("node", "doctor", status=None)
+        assert "Delete the copy" not in study.north.says("node", "doctor", status=None)
         eventually(lambda: SystemClock().now() > made + 1)
         (outage := here.place / "outage").touch()
         with pytest.raises(comity.WriteRefused):
@@ -166,9 +166,9 @@ def test_why_tells_a_permitted_request_from_the_invalidated_version_before_it():
         north.step("released")
         first, second, *others = north.says("why", "released").splitlines()
         assert first.endswith(
-            "recorded yet. The earlier generation 1 was invalidated, and no step may read it."
+            "recorded yet. An earlier version (generation 1) was invalidated, so steps cannot read it."
         )
-        assert second.startswith("  Generation 1, written last, was invalidated")
+        assert second.startswith("  The most recently written version (generation 1) was invalidated")
         requests = [line for line in others if line.startswith("Intent")]
         assert ["generation 1 was invalidated" in line for line in requests] == [False, True]
 
@@ -188,7 +188,7 @@ def test_a_partner_reads_the_last_copy_while_only_the_rules_at_home_make_a_versi
         for number in (1, 2):
             study.release(number)
             facts = north.comity("release", "show", "released", "--coalition", "home")["facts"]
-            assert f"(now {INSTITUTE})" in str(facts)
+            assert f"(currently {INSTITUTE})" in str(facts)
             north.comity("release", "approve", "released", "--yes", *key)
             study.of(north)["store"].copy_approved(north.bridge)
             copied = north.version("released", "study")["actuation"]
@@ -208,17 +208,17 @@ def test_a_restore_that_has_lost_a_rule_gives_no_key_until_it_is_confirmed():
         file = backup(north)
         study.pool()
         here.change("home", [north], CLEAR, obliges("fixed(columns=name)"))
-        with pytest.raises(comity.ReadRefused, match="holds it back"):
+        with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.pool()
         first, heading, message, *_ = north.says("why", "released", "--coalition", "study").splitlines()
-        assert first.endswith("Partners get no further copy or key.")
+        assert first.endswith("Partners will not receive any more copies or keys.")
         assert "withheld" not in heading
-        assert "was copied, and" in message
+        assert "was copied, but" in message
 
         restore(here, north, file)
         for member in (north, study.institute):
             here.until_all(member, "study")
-        with pytest.raises(comity.ReadRefused, match="holds it back"):
+        with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.pool()
         assert "restore --confirm" in north.says("why", "released")
         north.comity("node", "restore", "--confirm")
@@ -239,7 +239,7 @@ def test_a_version_that_comes_back_from_a_partner_does_not_skip_the_rules_at_hom
         north.comity("node", "restore", "--confirm")
         for member in (north, study.institute):
             here.until_all(member, "study")
-        with pytest.raises(comity.ReadRefused, match="holds it back"):
+        with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.pool()
         study.release(2)
         assert study.pool().days[0] == 2
@@ -255,7 +255,7 @@ def test_a_coalition_that_is_founded_later_stops_keys_only_if_its_rules_withhold
         here.until_all(study.institute, "study")
         assert len(study.pool()) == 3
         here.change("home", [study.north], CLEAR, obliges("fixed(columns=name)"))
-        with pytest.raises(comity.ReadRefused, match="holds it back"):
+        with pytest.raises(comity.ReadRefused, match="is withholding it"):
             study.pool()
 
 
@@ -272,12 +272,12 @@ def test_the_specification_has_the_table():
 
 async def test_only_the_table_gives_a_clearance_and_only_for_one_call():
     request, worker = Request("copy", still(World(FOUR), FOUR[0])), Worker("test")
-    with pytest.raises(LocalProtocolError, match="only `clear`"):
+    with pytest.raises(LocalProtocolError, match="only by `clear`"):
         Cleared(request, object())
     try:
         assert await worker.run(lambda: clear(request).request) is request
         kept = await worker.run(lambda: clear(request))
-        with pytest.raises(LocalProtocolError, match="beyond its call"):
+        with pytest.raises(LocalProtocolError, match="outside the call that created it"):
             await worker.run(lambda: kept.request)
     finally:
         worker.close()

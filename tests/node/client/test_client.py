@@ -87,7 +87,7 @@ def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeC
     with pytest.raises(NodeNotRunningError) as raised:
         client.submit_step(FORM)
     assert str(home / "node.sock") in raised.value.message
-    assert raised.value.hint == f"start it with `comity node start --home {home}`"
+    assert raised.value.hint == f"Start the node with `comity node start --home {home}`."
     assert raised.value.code == "node_not_running"
     # A socket that a killed node left behind is the same.
     with socket.socket(socket.AF_UNIX) as left:
@@ -105,18 +105,18 @@ def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: N
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as starting:
         assert starting.stdout is not None
         starting.stdout.readline()
-        with pytest.raises(NodeNotRunningError, match="is starting") as raised:
+        with pytest.raises(NodeNotRunningError, match="is still starting") as raised:
             client.submit_step(FORM)
         assert "comity node start" not in raised.value.hint
         starting.communicate()
-    with pytest.raises(NodeNotRunningError, match="no Comity node listens"):
+    with pytest.raises(NodeNotRunningError, match="No Comity node is listening"):
         client.submit_step(FORM)
 
 
 def test_a_wrong_token_is_told_from_everything_else(node: FakeNode) -> None:
     with pytest.raises(TokenWrongError) as raised:
         NodeClient(node.socket, "4711-token").submit_step(FORM)
-    assert "read it again" in raised.value.hint
+    assert "Reload it" in raised.value.hint
     assert "4711" not in str(raised.value)
 
 
@@ -224,7 +224,7 @@ def test_a_node_that_never_answers_is_given_up(home: Path) -> None:
     released = threading.Event()
     thread = serve(home / "node.sock", lambda _: released.wait(30.0))
     try:
-        with pytest.raises(NodeTimeoutError, match=r"did not answer within 0\.2 s"):
+        with pytest.raises(NodeTimeoutError, match=r"did not respond within 0\.2 s"):
             NodeClient.of_home(home, timeout_s=0.2).status()
     finally:
         released.set()
@@ -255,24 +255,24 @@ def test_a_broken_answer_is_an_error_with_a_name(home: Path, answer: bytes, kind
 
 def test_a_wait_has_a_bound(client: NodeClient) -> None:
     for wait_s in (-1.0, 601.0, float("nan")):
-        with pytest.raises(FormInvalidError, match="not between 0 and 600 s"):
+        with pytest.raises(FormInvalidError, match="must be between 0 and 600 s"):
             client.step("aa", wait_s=wait_s)
 
 
 def test_a_home_without_a_token_is_named(home: Path) -> None:
     (home / "tokens" / "bridge").unlink()
     with pytest.raises(
-        ConfigError, match=r"tokens/bridge cannot be read \(No such file or directory\); start it"
+        ConfigError, match=r"tokens/bridge: No such file or directory\. To create the token, start the node"
     ):
         NodeClient.of_home(home)
     with FakeNode(home).running():
         (home / "tokens" / "bridge").unlink(missing_ok=True)
         with pytest.raises(
-            ConfigError, match=rf"stop the node \(`kill {os.getpid()}`.*\)\. Then start it with"
+            ConfigError, match=rf"stop the node \(`kill {os.getpid()}`.*\), then start the node with"
         ):
             NodeClient.of_home(home)
     (home / "tokens" / "bridge").write_bytes(b"\xff")
-    with pytest.raises(ConfigError, match="does not hold a token"):
+    with pytest.raises(ConfigError, match="does not contain a valid token"):
         NodeClient.of_home(home)
 
 
@@ -311,8 +311,8 @@ def test_errors_of_road_and_decision_have_one_root_and_no_other_parent() -> None
 
 
 def test_a_worker_is_not_told_to_make_a_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ConfigError, match="`comity node init` makes one"):
+    with pytest.raises(ConfigError, match="Create one with `comity node init`"):
         NodeClient.of_home(tmp_path / "none")
     monkeypatch.setenv("COMITY_NODE", "https://node.example:8411")
-    with pytest.raises(ConfigError, match="this environment has the variables of a worker"):
+    with pytest.raises(ConfigError, match="This environment is configured as a worker"):
         NodeClient.of_home(tmp_path / "none")

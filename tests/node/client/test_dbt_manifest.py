@@ -78,5 +78,5 @@ def test_metadata_and_contracts_are_read_from_either_place() -> None:
 
 def test_other_files_of_dbt_are_refused() -> None:
     for other in ({"results": []}, {"nodes": {"model.shop.orders": {"stats": {}}}, "sources": {}}, None):
-        with pytest.raises(ConfigError, match="not a manifest of dbt"):
+        with pytest.raises(ConfigError, match="Invalid dbt manifest"):
             dbt_tables(other)

@@ -73,13 +73,13 @@ def locations(*places: Place) -> Answer:
 
 @pytest.mark.parametrize("url", ["127.0.0.1:3000", "ftp://x", "http://", "http://x?y", "http://x#y", ""])
 def test_what_is_no_address_of_a_webserver(url: str) -> None:
-    with pytest.raises(ConfigError, match="not the address of a webserver"):
+    with pytest.raises(ConfigError, match="Invalid webserver URL"):
         Webserver(url)
 
 
 def test_nobody_listens() -> None:
     (port,) = free_ports(1)
-    with pytest.raises(OrchestratorError, match="gives no answer"):
+    with pytest.raises(OrchestratorError, match="Cannot reach the Dagster webserver"):
         Webserver(f"http://127.0.0.1:{port}").state("run")
 
 
@@ -89,10 +89,10 @@ def test_a_job_is_found_where_it_is() -> None:
         assert web.find("study") == PLACE
         path, headers, _ = asked[0]
         assert (path, headers["Authorization"]) == ("/dagster/graphql", "Bearer x")
-        with pytest.raises(ConfigError, match="has a job 'x' in north"):
+        with pytest.raises(ConfigError, match="job 'x' was not found in north"):
             web.find("x", "north")
     with webserver(locations(PLACE, other)) as (web, _):
-        with pytest.raises(ConfigError, match=r"north/__repository__, south/__repository__: name one"):
+        with pytest.raises(ConfigError, match=r"north/__repository__, south/__repository__\. Choose one"):
             web.find("study")
         assert web.find("study", location="south") == other
 
@@ -150,33 +150,31 @@ def assets(keys: Sequence[str] = (), /, **partitioned: bool) -> Answer:
 
 def test_a_partition_is_only_for_what_has_some() -> None:
     with webserver(assets(a=False)) as (web, asked):
-        with pytest.raises(
-            ConfigError, match="without partitions: x/a; launch what has none without --partition"
-        ):
+        with pytest.raises(ConfigError, match=r"not partitioned: x/a\. Launch them without --partition"):
             web.require_partition(PLACE, "mon", ["x/a"])
         assert asked[0][2]["variables"]["keys"] == [{"path": ["x", "a"]}]
-        with pytest.raises(ConfigError, match="without partitions: x/a"):
+        with pytest.raises(ConfigError, match="not partitioned: x/a"):
             web.require_partition(PLACE, "mon")
         web.require_partition(PLACE, "", ["x/a"])
     with webserver(assets(["mon"], a=False, b=True)) as (web, _):
         web.require_partition(PLACE, "mon")
-        with pytest.raises(ConfigError, match="without partitions: x/a;"):
+        with pytest.raises(ConfigError, match=r"not partitioned: x/a\."):
             web.require_partition(PLACE, "mon", ["x/a", "x/b"])
 
 
 def test_what_is_made_by_partition_is_launched_for_one_that_there_is() -> None:
     months = [f"2026-{month:02}" for month in range(1, 13)]
     with webserver(assets(months, a=False, b=True)) as (web, _):
-        last = "the last of 12: 2026-08, 2026-09, 2026-10, 2026-11, 2026-12$"
+        last = r"Latest partitions \(12 in total\): 2026-08, 2026-09, 2026-10, 2026-11, 2026-12\.$"
         for named in ([], ["x/b"]):
-            with pytest.raises(ConfigError, match=f"x/b is partitioned: .*--partition; {last}"):
+            with pytest.raises(ConfigError, match=rf"x/b is partitioned, .*--partition\. {last}"):
                 web.require_partition(PLACE, "", named)
-            with pytest.raises(ConfigError, match=f"x/b has no partition '2027-01'; {last}"):
+            with pytest.raises(ConfigError, match=rf"x/b has no partition '2027-01'\. {last}"):
                 web.require_partition(PLACE, "2027-01", named)
             web.require_partition(PLACE, "2026-01", named)
     with (
         webserver(assets([], b=True)) as (web, _),
-        pytest.raises(ConfigError, match="there are: none yet"),
+        pytest.raises(ConfigError, match="Available partitions: none yet"),
     ):
         web.require_partition(PLACE, "")
 
@@ -240,12 +238,12 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
 @pytest.mark.parametrize(
     ("said", "told"),
     [
-        ({"__typename": "PythonError", "message": "boom\n  at x"}, "does not launch study: boom$"),
+        ({"__typename": "PythonError", "message": "boom\n  at x"}, "did not launch study: boom$"),
         (
             {"__typename": "RunConfigValidationInvalid", "errors": [{"message": "a"}, {"message": "b"}]},
-            "does not launch study: a; b$",
+            "did not launch study: a; b$",
         ),
-        ({"__typename": "RunConflict"}, "does not launch study: RunConflict$"),
+        ({"__typename": "RunConflict"}, "did not launch study: RunConflict$"),
         (None, "no reason given$"),
     ],
 )
@@ -261,13 +259,13 @@ def test_a_run_that_is_not_launched(said: Any, told: str) -> None:
         (500, b"<title>Oops</title><style>b{}</style><p>No\n disk</p>", "status 500: Oops No disk$"),
         (502, b"<script>x</script>", "status 502: Bad Gateway$"),
         (400, b'{"errors": [{"message": "no such field"}]}', "status 400: no such field$"),
-        (401, b"Token expired", "status 401: Token expired \\(if it wants a login .* --header or COMITY"),
+        (401, b"Token expired", "status 401: Token expired \\(if it requires a login .* --header or COMITY"),
         (500, b"x" * 10_000, "status 500: x{297}...$"),
-        (200, b"<html>", "does not answer as Dagster's GraphQL does$"),
-        (200, b"<h1>Sign in</h1>", "does not answer as Dagster's GraphQL does: Sign in$"),
+        (200, b"<html>", "did not return a Dagster GraphQL response$"),
+        (200, b"<h1>Sign in</h1>", "did not return a Dagster GraphQL response: Sign in$"),
         (200, b'{"errors": [{"message": "no such field"}]}', "no such field$"),
-        (200, b"[]", "does not answer as"),
-        (200, b"[" * 100_000, "does not answer as"),
+        (200, b"[]", "did not return a Dagster GraphQL response"),
+        (200, b"[" * 100_000, "did not return a Dagster GraphQL response"),
         (200, b'{"data": null, "errors": [{"message": "no such field"}]}', "no such field"),
     ],
     ids=lambda value: str(value)[:30],
@@ -278,7 +276,7 @@ def test_what_is_no_answer(status: int, body: bytes, told: str) -> None:
 
 
 def test_a_redirect_to_a_login_is_shown_and_not_followed() -> None:
-    told = r"status 302: it redirects to https://login.example/ \(if it wants a login or a token"
+    told = r"status 302: redirected to https://login.example/ \(if it requires a login or token"
     with webserver(lambda _: (302, b"")) as (web, asked), pytest.raises(OrchestratorError, match=told):
         web.state("run")
     assert len(asked) == 1
@@ -287,10 +285,10 @@ def test_a_redirect_to_a_login_is_shown_and_not_followed() -> None:
 @pytest.mark.parametrize(
     ("url", "headers", "told"),
     [
-        ("http://me:secret@x", {}, "leave user and password out"),
-        ("http://x", {"A b": "secret"}, "the header 'A b' has a character"),
-        ("http://x", {"A": "secret\r\nB: c"}, "the header 'A' has a character"),
-        ("http://x", {"A": "secret\u2026"}, "the header 'A' has a character"),
+        ("http://me:secret@x", {}, "must not contain a username or password"),
+        ("http://x", {"A b": "secret"}, "The header 'A b' contains a character"),
+        ("http://x", {"A": "secret\r\nB: c"}, "The header 'A' contains a character"),
+        ("http://x", {"A": "secret\u2026"}, "The header 'A' contains a character"),
     ],
 )
 def test_what_is_no_header(url: str, headers: dict[str, str], told: str) -> None:
@@ -308,7 +306,7 @@ def test_a_token_is_given_beside_the_command_line(monkeypatch: pytest.MonkeyPatc
         _, headers, _ = asked[0]
         assert (headers["Dagster-Cloud-Api-Token"], headers["Authorization"]) == ("user:x", "Basic new")
         failed = comity(*words, "--header", "secret", status=2)
-        assert "has no colon" in str(failed)
+        assert "is missing its colon" in str(failed)
         assert "secret" not in str(failed)
 
 
@@ -316,7 +314,7 @@ def test_an_answer_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ANSWER_BYTES_MAX", 100)
     with (
         webserver(data("x" * 200)) as (web, _),
-        pytest.raises(OrchestratorError, match="more than 100 bytes"),
+        pytest.raises(OrchestratorError, match="larger than 100 bytes"),
     ):
         web.state("run")
 

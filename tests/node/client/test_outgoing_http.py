@@ -52,7 +52,9 @@ def test_a_proxy_is_named_as_for_other_programs() -> None:
     for wrong in ("socks5://me:secret@proxy.example", "http://:1", "http://me:secret@proxy.example:x"):
         with (
             through(wrong),
-            pytest.raises(ConfigError, match=r"^HTTPS_PROXY has to name a proxy as http://") as told,
+            pytest.raises(
+                ConfigError, match=r"^HTTPS_PROXY must be a proxy URL in the format http://"
+            ) as told,
         ):
             proxy_for("https", "dagster.example", 443)
         assert "secret" not in str(told.value)
@@ -113,7 +115,7 @@ def test_an_http_server_is_reached_through_the_proxy(server: http.server.Threadi
 
 
 def test_a_proxy_that_refuses_is_named() -> None:
-    refused = pytest.raises(OSError, match="the proxy answers 407 Proxy Authentication Required")
+    refused = pytest.raises(OSError, match="the proxy returned 407 Proxy Authentication Required")
     with proxy({}, refuses=407) as mine, through(mine.url), refused:
         greeted("https://dagster.example")
 

@@ -122,7 +122,7 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
     await until(lambda: head(north, A) == first)
     refused = read(second)
     assert (refused.admitted, refused.put_back) == (False, sha256(bytes_of[first]).hex())
-    assert "generation 2 of clinic-north.example/plain/a was rolled back" in refused.causes[0].message
+    assert "clinic-north.example/plain/a was rolled back from generation 2" in refused.causes[0].message
     assert read(first).admitted
     answer = await asked(north, world, "plain/a", run="3")
     started = await north.service.call(lambda: starts.start(north.core, StartForm(answer.intent, A)))

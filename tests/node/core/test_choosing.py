@@ -326,7 +326,7 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
     until = town.cores[SOUTH].choosing.silent_until()
     assert until is not None
     assert said_of_itself(town, SOUTH).endswith(
-        f"no ballot on the next configuration version until {date_of(until)}"
+        f"cannot take part in ballots on the next configuration version (epoch) until {date_of(until)}"
     )
     assert said_of_itself(town, NORTH) == ""
     # A thief of a node's key can claim a ballot that no date can name.

@@ -138,7 +138,11 @@ def take(core: CoalitionCore, witness: str, *, ahead_s: int = 0, before: bytes =
 
 @pytest.mark.parametrize(
     ("lie", "problem"),
-    [({"before": b"\n"}, "no valid cosignature"), ({"ahead_s": 301}, "clock"), ({"ahead_s": -301}, "clock")],
+    [
+        ({"before": b"\n"}, "does not contain a valid cosignature"),
+        ({"ahead_s": 301}, "clock"),
+        ({"ahead_s": -301}, "clock"),
+    ],
 )
 def test_a_cosignature_of_another_text_or_time_is_not_kept(lie: dict, problem: str) -> None:
     core = begun(World(), MemoryStore(), ManualClock(START))
@@ -162,7 +166,11 @@ def test_an_old_checkpoint_gets_no_new_time_after_the_machine_slept() -> None:
 
 @pytest.mark.parametrize(
     ("code", "problem"),
-    [("frame_wrong", "cosigns nothing"), ("certificate_ended", "has ended"), ("other", "")],
+    [
+        ("frame_wrong", "does not support cosigning"),
+        ("certificate_ended", "is no longer valid"),
+        ("other", ""),
+    ],
 )
 def test_a_refusal_is_named(code: str, problem: str) -> None:
     said = peer_reply(still(World(), A), node_of(B), encode_frame(ProblemFrame(code=code))).problem

@@ -101,7 +101,9 @@ async def test_until_then_the_certificate_is_named_and_its_node_is_not_in_reach(
         north = await here.start(homes[NORTH], clock=LaterClock())
         said = await north.until(lambda status: status["reachable"] == 1)
         (south,) = [member for member in said["members"] if member["member"] == SOUTH]
-        assert south["problem"].startswith("its certificate, as it is held here, ended on ")
+        assert south["problem"].startswith(
+            "the latest certificate that this node has for the member expired on "
+        )
         assert south["cure"] == "comity renew"
 
 

@@ -157,7 +157,7 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
         await decide(north, world, KEPT + 1, first=KEPT + 1)
         await make(north, old, b"x")
         await decide(north, world, KEPT + 1, first=2 * KEPT + 2)
-        with pytest.raises(Refused, match="written under this permit already"):
+        with pytest.raises(Refused, match="already used to write this output"):
             await make(north, old, b"x")
         autojump_clock.jump(LEASE_S)
         await decide(north, world, KEPT + 1, first=3 * KEPT + 3)

@@ -112,8 +112,8 @@ async def test_an_outside_witness_cosigns_the_log_once_it_is_registered(place, w
 
     comity("audit", "--out", place / "report", "--home", home.path)
     said = comity("verify", place / "report", "--roots", home.roots, "--witness", witness.key(kind)).output
-    assert f"Witnessed by {witness.name}, whose key you have named" in said
-    assert f"{size}. Not witnessed, and so only its word: 0" in said
+    assert f"Witnessed by {witness.name}, whose key you specified" in said
+    assert f"{size}. Records not confirmed by a witness: 0" in said
 
 
 @pytest.mark.quick
@@ -128,21 +128,21 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
     lies = [
         (lambda _: (409, b"999999\n"), "knows 999999"),
         (lambda _: (409, b"9" * 19 + b"\n"), "9" * 19),
-        (lambda _: (409, b"9" * 5_000 + b"\n"), "does not continue"),
-        (lambda _: (409, echo), "does not continue"),
-        (lambda _: (422, echo), "does not continue"),
+        (lambda _: (409, b"9" * 5_000 + b"\n"), "inconsistent with the one it cosigned"),
+        (lambda _: (409, echo), "inconsistent with the one it cosigned"),
+        (lambda _: (422, echo), "inconsistent with the one it cosigned"),
         (lambda _: (403, echo), "register the origin"),
         (lambda _: (400, echo), "status 400"),
         (lambda _: (307, echo), "status 307"),
-        (lambda _: (429, echo), "busy or has failed (status 429)"),
-        (lambda _: (503, echo), "busy or has failed (status 503)"),
-        (lambda _: (99, echo), "cannot be reached: BadStatusLine"),
-        (lambda _: (200, b""), "does not cosign"),
-        (lambda _: (200, b"\xff" * 1_000_000), "no valid cosignature"),
-        (lambda text: (200, stranger.cosignature(text)), "no valid cosignature"),
-        (lambda text: (200, witness.cosignature(f"{text}more\n")), "no valid cosignature"),
-        (lambda text: (200, extended(text)), "no valid cosignature"),
-        (lambda text: (200, witness.cosignature(text, -86_400)), "clock differs"),
+        (lambda _: (429, echo), "overloaded or had an internal error (status 429)"),
+        (lambda _: (503, echo), "overloaded or had an internal error (status 503)"),
+        (lambda _: (99, echo), "is unreachable: BadStatusLine"),
+        (lambda _: (200, b""), "did not cosign"),
+        (lambda _: (200, b"\xff" * 1_000_000), "does not contain a valid cosignature"),
+        (lambda text: (200, stranger.cosignature(text)), "does not contain a valid cosignature"),
+        (lambda text: (200, witness.cosignature(f"{text}more\n")), "does not contain a valid cosignature"),
+        (lambda text: (200, extended(text)), "does not contain a valid cosignature"),
+        (lambda text: (200, witness.cosignature(text, -86_400)), "seconds behind"),
         (lambda text: (200, witness.cosignature(text, 120)), "seconds ahead"),
     ]
     with capture_logs() as lines:
@@ -184,9 +184,9 @@ async def test_a_witness_that_shows_no_checkpoint_only_refuses_another_history(p
     await set_back(home, witness)
     witness.shown = 404, b""
     async with running(home) as house:
-        assert "it says that it knows" in await problem(house)
+        assert "more than this node's latest checkpoint contains" in await problem(house)
         await grow(house, 3)
-        assert "does not continue" in await problem(house)
+        assert "inconsistent with the one it cosigned" in await problem(house)
         assert not is_stopped(home)
         witness.shown = None
         await problem(house)
@@ -221,7 +221,7 @@ async def test_the_node_hangs_up_on_an_endless_answer(place, witness, monkeypatc
         witness.lie = lambda _: DRIPS
         with monkeypatch.context() as patch:
             patch.setattr("comity.node.core.outside_witness.TIMEOUT_S", 1.0)
-            assert await problem(house) == "it does not answer in time"
+            assert await problem(house) == "the request timed out"
         assert [await told(), await told()] == ["begun", "ended"]
         await grow(house)
         with trio.fail_after(5):

@@ -45,7 +45,7 @@ async def test_the_doctor_of_each_member_warns_of_a_second_node() -> None:
             await until(lambda: problem(south))
             (warning,) = await warnings(south)
             assert (warning["verdict"], warning["about"]) == ("warning", NORTH)
-            assert f"should stop {second.node} for good" in warning["sentence"]
+            assert f"should permanently stop {second.node}" in warning["sentence"]
             assert await warnings(north) == [warning]
             command = warning["command"].replace("FILE", str(home.key(ORGANIZATION_KEY)))
             await run(north, *shlex.split(command)[1:])

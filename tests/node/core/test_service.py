@@ -63,7 +63,9 @@ async def test_a_partition_that_no_record_can_name_is_said_in_words(autojump_clo
     """A dynamic partition is any text that somebody has typed."""
     for partition in ("a\nb", "x" * 256):
         form = replace(step("plain/a"), outputs=[OutputForm("plain/a", partition=partition)])
-        with pytest.raises(Refused, match=r"^partition '.*' of .*/plain/a: .* at most 255 characters"):
+        with pytest.raises(
+            Refused, match=r"^Invalid partition '.*' for .*/plain/a\. .* at most 255 characters"
+        ):
             await submit(nodes[NORTH], world, form)
 
 
@@ -77,7 +79,7 @@ async def test_restriction_reaches_the_bridge_in_its_words(autojump_clock, world
     assert set(output.columns) == set(NEEDED)
     assert not output.all_columns
     assert [o.code for o in output.obligations] == ["min_group_rows"]
-    with pytest.raises(Refused, match="outside of the permitted extent"):
+    with pytest.raises(Refused, match="The permit does not allow the column"):
         await make(north, answer, b"released", COLUMNS)
 
 
@@ -103,7 +105,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
     other = await institute.service.call(lambda: reads.read(institute.core, swapped))
     assert [cause.code for cause in other.causes] == ["lineage_of_another"]
     assert other.causes[0].message == (
-        f"these are the genuine bytes of {asset}, not of partition 2 of {NORTH}/plain/by-day"
+        f"this data belongs to {asset}, not partition 2 of {NORTH}/plain/by-day"
     )
     broken = await institute.service.call(lambda: read(b"the bytes", "!!"))
     assert [cause.code for cause in broken.causes] == ["sidecar_unreadable"]

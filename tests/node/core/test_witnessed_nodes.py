@@ -159,6 +159,6 @@ async def test_a_silent_witness_delays_a_report_and_a_stop_only_briefly(
         house = await here.start(homes[A], make_transport=noting(here, [], is_heard=False))
         await here.start(homes[B])
         with trio.fail_after(8):
-            assert await checkpointed(house) == {f"{B}/node/n1": "it does not answer"}
+            assert await checkpointed(house) == {f"{B}/node/n1": "the witness is not responding"}
             await house.end()
     assert sql(homes[A].store, "SELECT witnesses FROM checkpoints") == [(0,)]

@@ -169,9 +169,9 @@ def test_a_statement_does_not_pass_for_a_record(exports: dict[str, Any]) -> None
 def test_versions_without_a_statement_are_named_with_the_reason(exports: dict[str, Any]) -> None:
     why = {each["name"].rpartition("/")[2]: each["why"] for each in exports["in-toto"].said["left_out"]}
     words = {
-        "theirs": f"{SOUTH} made it",
+        "theirs": f"it was materialized by {SOUTH}",
         "table": "not the SHA-256",
-        "unbound": "no digest",
+        "unbound": "no content hash",
         "old": "adopted",
     }
     assert why.keys() == words.keys()
@@ -179,7 +179,7 @@ def test_versions_without_a_statement_are_named_with_the_reason(exports: dict[st
         assert reason in why[name]
         assert why[name] in " ".join(exports["words"].split())
     assert why["table"] in " ".join(exports["no file"].split())
-    assert "this record is a permit" in " ".join(exports["no version"].split())
+    assert "the record is a permit" in " ".join(exports["no version"].split())
 
 
 def test_the_digest_of_a_value_is_not_that_of_a_file() -> None:

@@ -255,7 +255,7 @@ async def test_an_unstarted_permit_is_judged_again_when_its_input_is_marked(auto
     revocation = world[NORTH].revoke(automation(world, NORTH).id)
     await publish(north, revocation)
     await until(lambda: row(institute, revocation) is not None)
-    with pytest.raises(Refused, match="speaks against it") as refused:
+    with pytest.raises(Refused, match="invalidates the permit") as refused:
         await make(institute, answer, b"used")
     assert refused.value.code == "adverse_held"
     # It stands all the same: with the mark named, it is permitted again, in a round of a later second.

@@ -81,7 +81,7 @@ async def test_whoever_asked_is_told_who_declined_and_why(place, north, south, a
     said = (await run(south, "approve", asked.intent, *officer, "--decline", REASON, "--yes", "--json")).json
     assert (said["told"], said["problem"]) == ([NORTH], "")
     await heard(north, said["declined"])
-    sentence = f"declined by spiffe://{SOUTH}/operator/one, {OFFICER} of {SOUTH}: {SHOWN}"
+    sentence = f"declined by spiffe://{SOUTH}/operator/one ({OFFICER} at {SOUTH}): {SHOWN}"
     take_back = f"comity intent withdraw {asked.intent}"
     for house in (north, south):
         for words in (("waiting",), ("why", asked.intent), ("intent", "show", asked.intent)):
@@ -115,7 +115,7 @@ async def test_a_held_run_says_who_declined(place, north, south):
     (standing,) = await north.ask(lambda client: client.standings(StandingsForm(["run-1"])))
     (cause,) = standing.steps["pooled"].declined
     assert standing.standing == "waits"
-    assert cause.message.endswith(f'{OFFICER} of {SOUTH}: "too early"')
+    assert cause.message.endswith(f'({OFFICER} at {SOUTH}): "too early"')
     assert standing.steps["pooled"].waits_for[0] == cause
 
 
@@ -137,7 +137,7 @@ async def test_who_declined_may_approve_and_take_it_back(place, north, south, as
     assert decided.outcome == "execute"
     assert decided.declined == []
     too_late = await run(south, *words, "--decline", "fourth", "--yes", status=2)
-    assert "withdraw it first" in too_late.errors
+    assert "Withdraw the approval with --withdraw" in too_late.errors
 
 
 async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
@@ -147,7 +147,10 @@ async def test_who_could_not_approve_is_not_heard(place, north, south, asked):
     for house, options in ((south, steward), (north, requester)):
         words = ("approve", asked.intent, *options, "--decline", "never", "--yes", "--json")
         said = (await run(house, *words, status=1)).json
-        assert said["problem"] == "no intent here waits for an approval that this credential could give"
+        assert (
+            said["problem"]
+            == "no intent on this node is waiting for an approval that this credential could provide"
+        )
         await heard(north, said["declined"])
     why: Any = await north.ask(partial(NodeClient.why, name=asked.intent), "reader")
     assert why["intents"][0]["intent"]["declined"] == []
@@ -159,13 +162,13 @@ async def test_a_reason_that_cannot_be_signed_and_an_existing_file_are_refused(p
     for reason in ("", " ", "\u3164\u200b", "a\nb", "a\u202eb", "\x1b[2J", "x" * 256):
         words = ("approve", asked.intent, *officer, "--decline", reason, "--yes")
         said = await run(south, *words, status=2)
-        assert "a reason has to have 1 to 255 characters, in one line" in said.errors, reason
+        assert "The reason must be a single line of 1 to 255 characters" in said.errors, reason
     assert (await intent(south, asked.intent))["declined"] == []
 
     key = place / "one.pem"
     before = key.read_bytes()
     refused = await run(south, "approve", asked.intent, *officer, "--yes", "--out", key, status=2)
-    assert "this file exists already" in refused.errors
+    assert "already exists" in refused.errors
     assert key.read_bytes() == before
 
 
@@ -188,7 +191,10 @@ async def test_a_word_under_one_credential_is_none_under_another(place, south, a
     )
     steward = (*officer[:3], issued.json["credential"])
     words = ("approve", asked.intent)
-    assert "wanted is somebody who holds" in (await run(south, *words, *steward, "--yes", status=1)).output
+    assert (
+        "the approval must come from the authority class"
+        in (await run(south, *words, *steward, "--yes", status=1)).output
+    )
     await run(south, *words, *officer, "--decline", "no", "--yes")
     await run(south, *words, *steward, "--yes", status=1)
     assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["no"]

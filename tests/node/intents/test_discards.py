@@ -74,8 +74,8 @@ async def test_why_says_for_what_it_was_discarded(place: Path) -> None:
             said = await trio.to_thread.run_sync(partial(comity, "why", what, "--home", house.home.path))
             assert "plain/a failed after it was permitted: its result was discarded" in said.output
             assert "by run run-1; the staged result was discarded" in said.output
-            assert "discarded, because staged_column_not_permitted (column inst)" in said.output
-            assert "with a column that its permit does not allow" in said.output
+            assert "discarded because staged_column_not_permitted (column inst)" in said.output
+            assert "included a column that its permit does not allow" in said.output
             assert "Write only the permitted columns" in said.output
 
 

@@ -99,9 +99,9 @@ async def test_data_of_a_former_member_stays_governed(autojump_clock: object) ->
     node.core.take_epoch(successor(world, START - 1, without=(BOARD,)))
     assert BOARD not in node.core.holdings.epoch.members
     assert is_governed(node.core, reads)
-    with pytest.raises(Refused, match=f"no record of how {BOARD}/patients was made") as refused:
+    with pytest.raises(Refused, match=f"no materialization record for {BOARD}/patients") as refused:
         draft(node.core, reads, defaults(world, NORTH))
-    assert "its writer has left the coalition" in refused.value.hint
+    assert "writes this asset has left the coalition" in refused.value.hint
 
 
 def test_what_would_be_withheld_after_an_approval_is_said() -> None:
@@ -118,4 +118,7 @@ def test_what_would_be_withheld_after_an_approval_is_said() -> None:
     with out.capture() as said:
         say_explained(out, answer)
     kept = ", ".join(permitted.columns)
-    assert f"with that, the step would run\n    restrict {NORTH}/released: columns {kept}\n" in said.get()
+    assert (
+        f"once these requirements are met, the step would run\n    restrict {NORTH}/released: columns {kept}\n"
+        in said.get()
+    )

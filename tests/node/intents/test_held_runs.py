@@ -172,15 +172,15 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(house):
     before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
     await launch(house, "run-1", unit("pooled"))
     why = partial(comity, "why", "run-1", "--home", house.home.path)
-    assert "with the code" not in (await trio.to_thread.run_sync(why)).output
+    assert "requested with code" not in (await trio.to_thread.run_sync(why)).output
     (asked,) = await waiting(house)
     # Records tell seconds apart, and nobody deploys within one.
     await house.until(lambda status: status["now"] > asked["at"])
     await launch(house, "run-1", unit("pooled"), code=sha256(b"deployed").hex())
     text = (await trio.to_thread.run_sync(why)).output
-    assert f"asked with the code {before}\n" in text
-    changed = f"the code was changed in between, before it was {before}\n"
-    assert f"asked with the code {after}; {changed}" in text
+    assert f"requested with code {before}\n" in text
+    changed = f"the code has changed from {before}\n"
+    assert f"requested with code {after}; {changed}" in text
 
 
 async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(house):
@@ -221,7 +221,9 @@ async def test_what_would_make_the_same_is_told_apart(house):
     text = (await trio.to_thread.run_sync(lambda: comity("waiting", "--home", house.home.path))).output
     for number in (1, 2):
         assert f"for care, in production, job job-{number}, run run-{number}, step pooled\n" in text
-        assert f"unlike others that wait, from {NORTH}/plain/a, generation {number}\n" in text
+        assert (
+            f"unlike the other waiting intents, this one reads {NORTH}/plain/a, generation {number}\n" in text
+        )
 
 
 async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: Path) -> None:
@@ -239,10 +241,10 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
         # Nor does anybody tell them how to approve it.
         for house in (north, south):
             said = await trio.to_thread.run_sync(partial(comity, "why", "run-1", "--home", house.home.path))
-            assert ": withdrawn, its own organization ended it" in said.output
+            assert ": withdrawn (the requesting organization withdrew the intent" in said.output
             assert "comity approve" not in said.output
             assert "comity waiting" not in said.output
-            missed = "was missing: an approval by somebody who holds data-protection-officer [approval]\n"
+            missed = "was missing: approval from someone with the data-protection-officer authority class [approval]\n"
             assert (missed in said.output) == (house is south)
 
 
@@ -293,8 +295,8 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(house):
     assert said.output.startswith("clinic-north.example/plain/a: unasked since ")
     assert "\n  run run-1, step plain/a\n" in said.output
     told = await trio.to_thread.run_sync(lambda: comity("why", "run-1", "--home", house.home.path))
-    assert told.output.startswith(f"Run run-1: {NORTH}/plain/a is waiting, and the members cannot be asked")
-    assert "this node has no record of how clinic-north.example/patients was made" in told.output
+    assert told.output.startswith(f"Run run-1: {NORTH}/plain/a is waiting, and votes cannot be requested")
+    assert "node has no materialization record for clinic-north.example/patients" in told.output
     assert (await standing(house, "run-1")).standing == "waits"
     await make(house, await submit(house, step("patients", purpose="survival_study", run="x")), b"p")
     assert (await standing(house, "run-1")).standing == "ready"
@@ -381,7 +383,7 @@ async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(h
     intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
     words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
     said = await trio.to_thread.run_sync(lambda: comity(*words))
-    assert "every member learns of it" in said.output
+    assert "published to all members" in said.output
     stands = await standing(house, "run-1")
     assert stands.standing == "withdrawn"
     assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]

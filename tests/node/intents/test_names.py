@@ -60,6 +60,6 @@ def test_the_first_edition_has_shorter_names_and_says_so() -> None:
     world = World()
     intent = decode_body(world[NORTH].intent("plain/a", columns=[QUESTION.replace("\n", " ") * 7]))
     require_bounds(intent, Edition.SECOND)
-    with pytest.raises(Refused, match=r"the name of a column has 294 characters, and .* allow 255") as told:
+    with pytest.raises(Refused, match=r"column name has 294 characters, but .* limit is 255") as told:
         require_bounds(intent, Edition.FIRST)
     assert "comity coalition upgrade" in told.value.hint

@@ -83,7 +83,7 @@ async def test_an_input_under_observation_counts_as_if_it_had_been_permitted(
     said = f"2 partitions of {NORTH}/plain/unknown, such as mon, have no lineage"
     assert seen.said("message", "advice", pattern="pooled")[0] == (
         said,
-        "enforce plain/unknown first: the same step reads it",
+        "enforce plain/unknown first, because it is an input of the same step",
     )
     assert seen.said("outcome", "code", pattern="pooled") == [
         ("defer", "input_without_lineage"),
@@ -107,7 +107,7 @@ async def test_uses_under_observation_are_known_after_its_end(
 
     assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
     assert "read dishes and wrote menu." in unknown("dishes")
-    assert "Assets were in audit mode until 20" in unknown("plain/shifts")
+    assert "Some assets were in audit mode until 20" in unknown("plain/shifts")
     assert "audit mode" not in unknown("plain/shifts", ended + 1)
 
 
@@ -120,11 +120,11 @@ async def test_each_column_that_has_to_be_large_enough_is_a_reason() -> None:
     seen = Observing(policy_body(RULES + rule))
     outputs = [OutputForm("plain/a", columns=["men", "women"], isolates=True)]
     seen.note(form("plain/a", outputs=outputs, purpose="care"))
-    said = "leave out rows whose number in {} is below 5 or missing"
+    said = "filter out rows where {} is below 5 or null"
     assert sorted(seen.said("message", "runs")) == [
         (said.format("men"), 1),
         (said.format("women"), 1),
-        ("the rule counts says small_count", 1),
+        ("small_count, from the rule counts", 1),
     ]
 
 
@@ -134,7 +134,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     for step in (form("plain/b", "plain/a"), form("plain/c", "plain/b")):
         seen.note(step)
     assert seen.said("command") == ["comity node status", "", ""]
-    assert "solve first what this report says of plain/a" in seen.said("advice", pattern="plain/c")[0]
+    assert "first resolve the issues reported for plain/a" in seen.said("advice", pattern="plain/c")[0]
     autojump_clock.jump(10)
     seen.note(form("plain/a", run="run-2"))
     assert seen.said("command", since=seen.core.clock.now()) == ["comity observe end plain/a"]
@@ -142,7 +142,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     seen.observe(Observed((EVERYTHING, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert seen.said("advice", "command")[0] == (
-        "run it together with plain/a, as before: plain/a gets lineage when it is materialized again",
+        "keep running it together with plain/a, which will get lineage the next time it is materialized",
         "",
     )
     seen.note(form("plain/b", "plain/a", run="run-3"))
@@ -158,9 +158,9 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     models = [OutputForm(name, isolates=True, reads=read) for name, read in reads.items()]
     seen.note(form("dbt", "plain/a", outputs=models))
     assert seen.said("asset", "advice")[2:-1] == [
-        (f"{NORTH}/plain/raw", "enforce plain/a first: it is upstream"),
-        (f"{NORTH}/plain/seed", "enforce plain/a first: the same step reads it"),
-        (f"{NORTH}/plain/sums", "enforce plain/a first: it is upstream"),
+        (f"{NORTH}/plain/raw", "enforce plain/a first, because it is upstream"),
+        (f"{NORTH}/plain/seed", "enforce plain/a first, because it is an input of the same step"),
+        (f"{NORTH}/plain/sums", "enforce plain/a first, because it is upstream"),
     ]
     out = Console(width=200, record=True, color_system=None)
     with out.capture() as captured:
@@ -169,7 +169,7 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     assert pooled.startswith(f"{NORTH}/pooled\n  defer")
     assert sources.startswith(f"{NORTH}/plain/a, {NORTH}/plain/b\n")
     assert sources.endswith(
-        "next: enforce it: no rule is in the way\n      comity audit-mode end plain/a plain/b"
+        "Next step: enforce it, since no rule blocks it.\n      comity audit-mode end plain/a plain/b"
     )
     assert models_said.startswith(f"{NORTH}/plain/raw, {NORTH}/plain/sums\n")
     assert seed.startswith(f"{NORTH}/plain/seed\n")
@@ -187,7 +187,7 @@ async def test_the_readers_of_a_restricted_table_are_named(autojump_clock: trio.
         [f"{NORTH}/menu", f"{NORTH}/pooled"]
     ] * 4
     assert not any(readers for outcome, readers in rows if outcome != "restrict")
-    counted = "leave out groups of fewer than 5 rows by inst; it counts the rows of the table"
+    counted = "filter out groups with fewer than 5 rows, grouped by inst; the threshold counts rows, not individuals"
     assert counted in seen.said("message", pattern="released")
 
 
@@ -202,7 +202,10 @@ async def test_each_reason_has_the_outcome_that_it_leads_to(autojump_clock: trio
         ("restrict", "small_group"),
     ]
     said = seen.said("advice", "command", pattern="menu")[-1]
-    assert said == ("solve first what stops this asset; this restriction then remains", "")
+    assert said == (
+        "first resolve whatever blocks this asset; this restriction will still apply afterward",
+        "",
+    )
 
 
 async def test_assets_without_a_policy_are_counted(autojump_clock: trio.testing.MockClock) -> None:
@@ -267,7 +270,14 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
     autojump_clock.jump(10)
     for step in (released, form("pooled", "released"), form("menu", "released", "pooled")):
         seen.note(step)
-    for once in ("1 run", "restrict, 1 run", "these read it", "next:", "audit-mode end", "earlier, held: "):
+    for once in (
+        "1 run",
+        "restrict, 1 run",
+        "downstream readers",
+        "Next step:",
+        "audit-mode end",
+        "previously held: ",
+    ):
         assert printed("released").count(once) == 1
     for once in ("1 run", "refuse, 1 run", "also defer: ", "also restrict: "):
         assert printed("menu").count(once) == 1
@@ -312,7 +322,7 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
             form("plain/a", purpose="survival_studdy"),
             FOUR,
             "purpose_unknown",
-            "purpose=... of govern or comity.step",
+            "purpose=... in govern or comity.step",
         ),
         (form("pooled"), FOUR, "approval_missing", "data-protection-officer"),
         (form("guarded"), FOUR, "", "comity observe end guarded"),
@@ -346,7 +356,7 @@ async def test_a_table_in_a_database_has_to_take_missing_values(
         seen = Observing()
         seen.note(form("released", outputs=[OutputForm("released", isolates=isolates)]))
         advice = " ".join(seen.said("advice"))
-        assert ("allow NULL in inst, age there first" in advice) is not isolates
+        assert ("first allow NULL in inst, age" in advice) is not isolates
 
 
 async def test_which_steps_run_as_before(autojump_clock: trio.testing.MockClock) -> None:

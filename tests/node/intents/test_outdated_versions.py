@@ -83,10 +83,12 @@ async def test_nobody_reads_a_column_that_a_new_policy_withholds(autojump_clock:
     reader = Reader(member)
     assert reader.ask(reads())
     reader.withhold("sex", "time")
-    with pytest.raises(Refused, match=f"until {NORTH} makes it again. The columns are: time, sex") as refused:
+    with pytest.raises(
+        Refused, match=f"until {NORTH} materializes it again. Affected columns: time, sex"
+    ) as refused:
         reader.ask(reads())
     assert refused.value.code == "input_without_lineage"
-    assert ("ask" in refused.value.hint) == (member != NORTH)
+    assert (f"Ask {NORTH}" in refused.value.hint) == (member != NORTH)
     said = explain_step(reader.core, reads(), reader.defaults, frozenset(FOUR))
     assert (said.outcome, said.causes[0].code) == ("defer", "input_without_lineage")
     (mark,) = why(reader.core, RELEASED)["marks"]
@@ -112,13 +114,13 @@ async def test_a_step_whose_outputs_lack_the_columns_goes_on(autojump_clock: obj
     reader = Reader(INSTITUTE)
     reader.withhold("sex")
     assert reader.ask(reads(columns=["status", "ph_ecog"]))
-    with pytest.raises(Refused, match="The columns are: sex"):
+    with pytest.raises(Refused, match="Affected columns: sex"):
         reader.ask(reads(columns=["status", "sex"]))
     both = replace(
         reads(columns=["status"]), outputs=[OutputForm("plain/a", columns=["status"]), OutputForm("plain/b")]
     )
     assert columns_made(reader.core, both.outputs) is None
-    with pytest.raises(Refused, match="The columns are: sex"):
+    with pytest.raises(Refused, match="Affected columns: sex"):
         reader.ask(both)
 
 

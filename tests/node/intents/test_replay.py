@@ -172,7 +172,7 @@ async def test_a_partners_older_genuine_version(place: Path) -> None:
         said = await read(south, old)
         assert (said.admitted, said.causes[0].code) == (False, "lineage_of_another")
         assert "generation 1" in said.causes[0].message
-        assert "wanted is generation 2" in said.causes[0].message
+        assert "the step expected generation 2" in said.causes[0].message
         assert (await read(south, new)).admitted
         answer = await submit(south, step("plain/from", ASSET))
         said = await read(south, dataclasses.replace(old, intent=answer.intent))
@@ -188,10 +188,10 @@ async def test_an_own_older_file_says_which_run_made_the_newer_one(place: Path) 
         (cause,) = (await read(north, reading(b"first", first))).causes
         assert (cause.code, cause.parameters["found"]) == ("lineage_of_another", 1)
         assert (cause.parameters["generation"], cause.parameters["run"]) == (2, "run-2")
-        older, _, newer = cause.message.partition("; wanted is ")
-        assert "generation 1, made 20" in older
-        assert "by run run-1 of dagster, step plain/a" in older
-        assert "by run run-2 of dagster, step plain/a, and lies where that run writes" in newer
+        older, _, newer = cause.message.partition(", but the step expected ")
+        assert "generation 1 (created on 20" in older
+        assert "by dagster run run-1, step plain/a" in older
+        assert "by dagster run run-2, step plain/a), which is stored wherever that run writes" in newer
 
 
 async def test_a_partners_older_version_while_its_writer_is_down(place: Path) -> None:

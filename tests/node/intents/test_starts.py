@@ -107,7 +107,7 @@ async def test_what_the_permit_does_not_list_is_not_begun(place: Path) -> None:
         answer = await asked(house)
         begun = await start(house, answer, DAYS[0], "2027-01-01", DAYS[1])
         assert begun.also == []
-        with pytest.raises(FormInvalidError, match=f"more than {STARTED_TOGETHER_MAX}"):
+        with pytest.raises(FormInvalidError, match=f"at most {STARTED_TOGETHER_MAX}"):
             await start(house, answer, DAYS[0], *["x"] * (STARTED_TOGETHER_MAX + 1))
 
 
@@ -140,7 +140,7 @@ async def test_versions_are_recorded_together_up_to_the_first_that_cannot_be(pla
         rest = await house.ask(lambda client: client.actuate(replace(forms[2], also=forms[3:])))
         assert len(rest.also) == 1
         many = replace(forms[0], also=forms[:1] * (STARTED_TOGETHER_MAX + 1))
-        with pytest.raises(FormInvalidError, match=f"more than {STARTED_TOGETHER_MAX}"):
+        with pytest.raises(FormInvalidError, match=f"at most {STARTED_TOGETHER_MAX}"):
             await house.ask(lambda client: client.actuate(many))
 
 

@@ -172,7 +172,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
         (output,) = answer.outputs
         started = starts.start(north.core, StartForm(answer.intent, output.asset))
         digest = sha256(b"x").hex()
-        with pytest.raises(Refused, match="commits nothing"):
+        with pytest.raises(Refused, match="cannot commit a version"):
             actuations.actuate(
                 north.core, ActuationForm(answer.intent, started.start, output.asset, digest, 1, "text/csv")
             )
@@ -231,7 +231,7 @@ async def test_a_step_reads_what_was_made_apart_also_where_its_purpose_has_other
         assert [cause.code for cause in below.ways[1].causes] == ["input_without_lineage"]
         intent: Any = north.core.holdings.get(bytes.fromhex(below.intent))
         assert intent.body.classes[0].inputs == (apart,)
-        with pytest.raises(Refused, match="no record of how"):
+        with pytest.raises(Refused, match="no materialization record for"):
             await asked(north, world, form("plain/c", "plain/nothing"))
 
 
@@ -296,7 +296,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump_clock) -> No
         first = await asked(north, world, step)
         assert [way for way, _, _ in tried(first)] == ["dry_run", "isolated", "staged"]
         assert first.ways[0].causes[0].message
-        assert first.way_reason == "it is the least harmful way that would be permitted"
+        assert first.way_reason == "it is the lowest-impact execution mode that would be permitted"
         again = await north.service.call(lambda: decisions.submit(north.core, step, defaults(world, NORTH)))
         assert (again.intent, again.ways, again.way_reason) == (first.intent, first.ways, first.way_reason)
         shown = intents_and_decisions.intent(north.core, bytes.fromhex(first.intent))
@@ -340,12 +340,15 @@ def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: 
     ("outcomes", "reason"),
     [
         ([], ""),
-        (["refuse"], "only way"),
-        (["refuse", "execute"], "least harmful way that would be permitted"),
-        (["refuse", "restrict"], "would be permitted, and it is narrowed to what the permit lists"),
-        (["confirm", "execute"], "would be permitted; dry_run would need a person's word"),
-        (["refuse", "confirm"], "without a person's word"),
-        (["refuse", "defer"], "no way would be permitted, and"),
+        (["refuse"], "only execution mode"),
+        (["refuse", "execute"], "lowest-impact execution mode that would be permitted"),
+        (
+            ["refuse", "restrict"],
+            "would be permitted, and the output is restricted to what the permit allows",
+        ),
+        (["confirm", "execute"], "would be permitted; dry_run would require a person's approval"),
+        (["refuse", "confirm"], "without a person's approval"),
+        (["refuse", "defer"], "no execution mode would be permitted, so"),
     ],
 )
 def test_the_choice_has_its_reason(outcomes: list[Any], reason: str) -> None:
@@ -374,7 +377,7 @@ async def test_explaining_a_named_asset_supposes_what_the_bridge_says_of_its_sto
     assert (said.outcome, said.way, said.way_reason) == (
         "execute",
         "dry_run",
-        "it is the least harmful way that would be permitted",
+        "it is the lowest-impact execution mode that would be permitted",
     )
     assert (explained(isolates=False).outcome, explained(isolates=False).way) == ("execute", "staged")
     assert [cause.code for cause in explained(reversible=False).causes] == ["cannot_be_taken_back"]

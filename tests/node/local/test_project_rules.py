@@ -70,7 +70,9 @@ def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: Lo
     assert len(read_coalition(Home(node.home).coalition).epochs) == 2
     assert node.digest_in_force() == node.rules_digest()
     (node.rules / "policy.toml").write_text(POLICY.replace("clinic", "other"))
-    with pytest.raises(ConfigError, match=r"other\.example, not clinic\.example\. To begin anew, delete"):
+    with pytest.raises(
+        ConfigError, match=r"from clinic\.example to other\.example\. To start over .*, delete"
+    ):
         bring_into_force(node)
 
 

@@ -40,19 +40,19 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         (
             StepForm,
             STEP | {"outputs": [{"asset": "a"}, {"asset": "released", "columns": ["x", 3]}]},
-            "entry 2 of columns in entry 2 of outputs (released): an integer is given, and a string is needed",
+            "entry 2 of columns in entry 2 of outputs (released): expected a string, but got an integer",
         ),
-        (StepForm, STEP | {"outputs": [{}]}, "entry 1 of outputs: the field asset is missing"),
-        (StepForm, STEP | {"outputs": 3}, "outputs: an integer is given, and a list is needed"),
-        (StepForm, [], "a list is given, and an object with fields is needed"),
-        (Form, {"mode": "alive"}, "mode: alive is not one of the values that it can have"),
-        (Form, {"days": 0}, "days: it is less than 1"),
-        (Form, {"days": 10}, "days: it is more than 9"),
-        (Form, {"names": ["a", ""]}, "entry 2 of names: it is empty"),
-        (Form, {"names": ["A"]}, "entry 1 of names: it has characters that are not allowed there"),
-        (Form, {"names": ["a", "b", "c"]}, "names: it has more than 2 entries"),
-        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: a string is given, and a number is needed"),
-        (Form, {"day": 1}, "there is no field day"),
+        (StepForm, STEP | {"outputs": [{}]}, "entry 1 of outputs: missing required field asset"),
+        (StepForm, STEP | {"outputs": 3}, "outputs: expected a list, but got an integer"),
+        (StepForm, [], "expected an object, but got a list"),
+        (Form, {"mode": "alive"}, "mode: alive is not an allowed value"),
+        (Form, {"days": 0}, "days: must be at least 1"),
+        (Form, {"days": 10}, "days: must be at most 9"),
+        (Form, {"names": ["a", ""]}, "entry 2 of names: must not be empty"),
+        (Form, {"names": ["A"]}, "entry 1 of names: contains invalid characters"),
+        (Form, {"names": ["a", "b", "c"]}, "names: must have at most 2 entries"),
+        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: expected a number, but got a string"),
+        (Form, {"day": 1}, "unknown field day"),
     ],
 )
 def test_people_read_which_part_does_not_fit_and_why(form: Any, value: Any, said: str) -> None:
@@ -65,7 +65,7 @@ def test_the_form_of_a_record_is_no_word_for_people() -> None:
     data = encode(msgspec.structs.replace(Content(b"\0" * 32, 1, "text/csv"), columns=("", "a")))
     with pytest.raises(DecodeError, match=r"\$\.columns\[0\]") as caught:
         decode(data, Content, 1_000)
-    assert misfit(caught.value) == "entry 1 of columns: it is empty"
+    assert misfit(caught.value) == "entry 1 of columns: must not be empty"
     assert misfit(ValueError("it is too late")) == "it is too late"
 
 
@@ -74,7 +74,7 @@ async def test_a_request_is_refused_in_these_words() -> None:
         return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
 
     request = SimpleNamespace(headers={"content-type": "application/json"}, body=body)
-    with pytest.raises(Refused, match=r"^columns in entry 1 of outputs \(released\): an integer is given"):
+    with pytest.raises(Refused, match=r"^columns in entry 1 of outputs \(released\): expected a list"):
         await operations._body(request, StepForm)
 
 
@@ -82,11 +82,11 @@ def test_an_intent_is_refused_in_these_words() -> None:
     world = World((NORTH,))
     core, credential = still(world, NORTH), world[NORTH].credentials["automation/main"][1].id
     form = StepForm("d", "r", "s", "j", "0" * 64, outputs=[OutputForm("plain/a", media_type="x" * 300)])
-    with pytest.raises(Refused, match=r"^media_type in entry 1 of classes: it has more than 255"):
+    with pytest.raises(Refused, match=r"^media_type in entry 1 of classes: must have at most 255"):
         case_of(core, draft(core, form, Defaults("care", credential)))
 
 
 def test_a_credential_is_refused_in_these_words() -> None:
     wish = CredentialOptions("person/a", "person", ("data-steward", "No class"))
-    with pytest.raises(ConfigError, match="a credential: entry 1 of classes: it has characters that are not"):
+    with pytest.raises(ConfigError, match="entry 1 of classes: contains invalid characters"):
         _body(NORTH, wish, ["**"], key("a").public, None)

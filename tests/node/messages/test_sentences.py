@@ -81,14 +81,14 @@ def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
     said = [cause_form(Cause(code=code, rule="small"), sentences) for code in ("few", "rows_by_missing")]
     assert [each.message for each in said] == [
         "Small groups are left out.",
-        "the policy names no column that groups the rows",
+        "the policy does not specify a column to group rows by",
     ]
 
 
 def test_a_sentence_is_filled_or_left_out() -> None:
     assert (
         cause_sentence("not_a_member", {"member": "a.example"})
-        == "a.example is not a member in this configuration version"
+        == "a.example is not a member of the coalition in the current epoch"
     )
     assert cause_sentence("not_a_member", {}) == ""
     assert cause_sentence("of_some_policy", {"x": 1}) == ""
@@ -133,7 +133,7 @@ def test_shown_commands_are_filled_in_and_quoted_or_left_out() -> None:
 
 def test_a_parameter_is_never_read_as_a_format() -> None:
     said = need_sentence("approval", {"class": "{id.__class__}"})
-    assert said == "an approval by somebody who holds {id.__class__}"
+    assert said == "approval from someone with the {id.__class__} authority class"
 
 
 def test_every_need_that_somebody_can_meet_says_how() -> None:
@@ -150,12 +150,12 @@ def test_a_withheld_column_is_named_although_its_name_is_part_of_another_word() 
     cause = TermForm("names_stay", {"columns": "name"}, "names-stay", "Names and contacts are only for care.")
     assert with_columns(cause) == "Names and contacts are only for care. [names-stay] (columns name)"
     assert with_columns(replace(cause, parameters=columns)).endswith("(columns name, Fälle)")
-    assert with_columns(replace(cause, message="")) == "the rule names-stay says names_stay (columns name)"
+    assert with_columns(replace(cause, message="")) == "names_stay (columns name), from the rule names-stay"
     assert with_columns(replace(cause, parameters={})) == "Names and contacts are only for care. [names-stay]"
 
 
 def test_terms_are_spelled_with_their_rule() -> None:
-    assert spelled(TermForm("small_group", {"rows": 5}, "r1")) == "the rule r1 says small_group (rows 5)"
+    assert spelled(TermForm("small_group", {"rows": 5}, "r1")) == "small_group (rows 5), from the rule r1"
     assert spelled(TermForm("small_group", {"rows": 5})) == "small_group (rows 5)"
     assert spelled(TermForm("x", message="as it is")) == "as it is"
     assert spelled(TermForm("x")) == "x"
@@ -171,4 +171,4 @@ def test_what_a_voter_writes_stays_one_word_of_a_command() -> None:
 
 def test_an_obligation_names_a_column_as_the_table_does() -> None:
     said = obligation_sentence("min_count", {"column": "F_x00E4_lle", "least": 5})
-    assert said == "leave out rows whose number in Fälle is below 5 or missing"
+    assert said == "filter out rows where Fälle is below 5 or null"

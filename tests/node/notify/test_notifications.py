@@ -433,5 +433,5 @@ def test_a_secret_that_others_read_or_that_is_short_begins_no_node(place: Path) 
     with pytest.raises(ConfigError, match="at least 32 bytes"):
         read_home_contents(home)
     secret.unlink()
-    with pytest.raises(ConfigError, match="cannot be read"):
+    with pytest.raises(ConfigError, match="could not be read"):
         read_home_contents(home)

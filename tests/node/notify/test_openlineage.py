@@ -285,7 +285,7 @@ def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Pa
     assert read_config(new.config).openlineage_token_file == "openlineage-token"
     assert (new.path / "openlineage-token").read_text() == "secret-token\n"
     (home.path / "token").write_text("two\nlines")
-    with pytest.raises(ConfigError, match="one line"):
+    with pytest.raises(ConfigError, match="a single line"):
         read_home_contents(home)
     (home.path / "token").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):

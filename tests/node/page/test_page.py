@@ -74,7 +74,7 @@ async def test_an_officer_approves_in_the_browser(place, screen):
         await officer(screen, houses[SOUTH], place)
         # The one request that waits for this person is what the page begins with, and technical words are folded.
         await screen.do(lambda page: page.goto(address))
-        await screen.do(lambda page: page.locator(".lead", has_text="You are asked").wait_for())
+        await screen.do(lambda page: page.locator(".lead", has_text="needs your response").wait_for())
         seen = await screen.do(text_of("main"))
         assert not [word for word in ("intent", "vote", "generation", "digest", "spiffe") if word in seen]
         shown = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
@@ -82,7 +82,7 @@ async def test_an_officer_approves_in_the_browser(place, screen):
         assert digest == shown["header"]["body"]["digest"]
         await screen.do(approve)
         said = await screen.do(text_of("#outcome"))
-        assert said == f"Your approval was submitted, and sent to {NORTH}."
+        assert said == f"Your approval was submitted and sent to {NORTH}."
         await screen.do(lambda page: page.locator("li .badge", has_text="valid").wait_for())
         assert (await decided(houses[NORTH], asked.intent)).outcome == "execute"
         row = (await houses[NORTH].ask(lambda client: client.intent(asked.intent), "reader"))["approvals"][0]
@@ -95,7 +95,7 @@ async def test_an_officer_approves_in_the_browser(place, screen):
 async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
     def by_keyboard(page: Page) -> list[str]:
         page.evaluate("location.hash = '#/waiting'")
-        page.locator("text=Read and answer").wait_for()
+        page.locator("text=Review and respond").wait_for()
         passed: list[str] = []
 
         def tab_to(wanted: str) -> None:
@@ -111,7 +111,7 @@ async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
                     return
             raise AssertionError((wanted, passed))
 
-        tab_to("Read and answer")
+        tab_to("Review and respond")
         page.keyboard.press("Enter")
         page.locator("#digest").wait_for(state="attached")
         page.locator("#title:focus").wait_for()
@@ -119,7 +119,7 @@ async def test_everything_is_done_by_the_keyboard(screen, houses, asked):
         page.keyboard.press("Enter")
         page.locator("#title:focus").wait_for()
         assert "#/intent/" in page.url
-        for folded in ("Votes, and what is missing", "approval_missing"):
+        for folded in ("Votes and missing requirements", "approval_missing"):
             tab_to(folded)
             page.keyboard.press("Enter")
         page.locator("details[open] details[open]").wait_for()
@@ -154,11 +154,11 @@ async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
     def imported(page: Page) -> None:
         go(page, "Your key")
         import_key(page, place / "own.pem")
-        page.locator("text=in force").wait_for()
+        page.locator(".badge", has_text="active").wait_for()
         look_at(page, asked.intent)
 
     await screen.do(imported)
-    assert "somebody else has to approve it" in await screen.do(text_of("#why-not"))
+    assert "someone else must approve this intent" in await screen.do(text_of("#why-not"))
     assert await screen.do(lambda page: page.locator("#approve").count()) == 0
     await screen.do(lambda page: page.evaluate(FORCE, [asked.intent, held.id.hex()]))
     # Each member judges it so.
@@ -173,7 +173,7 @@ async def test_the_own_intent_is_offered_to_nobody(place, screen, houses):
         return page.locator("main").inner_text()
 
     told = await screen.do(why)
-    assert "it is by the requester, or by somebody who delegated to them" in told
+    assert "it was signed by the requester or by someone in the requester's delegation chain" in told
 
 
 FORCE = """async ([intent, credential]) => {
@@ -203,21 +203,21 @@ async def test_who_is_not_entitled_is_told_why(place, screen, houses):
         await screen.do(look)
 
     await screen.do(lambda page: look_at(page, asked.intent))
-    await shown("This browser has no key of yours")
+    await shown("none is stored in this browser")
     public = await make_key(screen)
     await screen.do(lambda page: look_at(page, asked.intent))
-    await shown("Your node knows no credential for the key of this browser")
+    await shown("Your node has no credential for this browser's key")
     await issue(south, place, public, assets=("*/released",), subject="operator/1")
-    await shown(f"its assets do not include {NORTH}/pooled")
+    await shown(f"does not include {NORTH}/pooled in its assets")
     await issue(south, place, public, classes=("data-steward",), subject="operator/2")
-    await shown("no intent here waits for an approval by somebody who holds data-steward")
+    await shown("no intent on this node is waiting for approval from the authority class data-steward")
     await issue(south, place, public, actions=("materialize",), subject="operator/3")
-    await shown("its actions do not include approve")
+    await shown("does not include approve in its actions")
     taken = await issue(south, place, public, subject="operator/4")
     organization = hand_of(south.home).organization(None, bytes.fromhex(south.ready.coalition))
     body = Revocation(salt=NO_SALT, reason="withdrawn")
     await submit_record(south, organization.write("revocation", body, int(time.time()), subject=(taken.id,)))
-    await shown("your credential, or one above it, was revoked")
+    await shown("your credential, or one that it was delegated from, was revoked")
 
 
 async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
@@ -240,7 +240,7 @@ async def test_an_approval_is_withdrawn_before_it_was_needed(place, screen):
         await screen.do(lambda page: page.route("**/api/intents/**", an_hour_old))
         await screen.do(lambda page: look_at(page, asked.intent))
         await screen.do(approve)
-        await screen.do(lambda page: page.locator("text=Withdraw it").click())
+        await screen.do(lambda page: page.locator("button", has_text="Withdraw").click())
         await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
         assert await screen.do(text_of("#given + ul .badge")) == "withdrawn"
         (approved,) = (await south.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
@@ -301,7 +301,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
     answer = await decided(north, asked.intent)
     assert answer.outcome == "execute"
     await screen.do(lambda page: go(page, "Your key"))
-    await screen.do(lambda page: page.locator("text=Withdraw it").click())
+    await screen.do(lambda page: page.locator("button", has_text="Withdraw").click())
     await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
     rows = await south.ask(lambda client: client.revocations(), "reader")
     await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
@@ -312,13 +312,13 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(screen,
         (each,) = (await house.ask(lambda client: client.why(asked.intent), "reader"))["intents"]
         assert (each["intent"]["standing"], each["intent"]["stopped"]) == ("permitted", True)
     text = (await run(north, "why", asked.intent)).output
-    assert "permitted, but no work can start under it" in text
-    assert "may start until" not in text
-    assert "it holds until" not in text
+    assert "the permit can no longer be used" in text
+    assert "and must start before" not in text
+    assert "the permit is valid until" not in text
     # Whoever took it back by mistake gives it again, and the step goes on when it is asked for again.
     await screen.do(lambda page: look_at(page, asked.intent))
-    await screen.do(lambda page: page.locator(".who", has_text="it cannot begin").wait_for())
-    assert "relied on no longer counts" in await screen.do(text_of(".who"))
+    await screen.do(lambda page: page.locator(".who", has_text="the step cannot start").wait_for())
+    assert "relied on is no longer valid" in await screen.do(text_of(".who"))
     await screen.do(approve)
     assert await _begin(north) == asked.intent
     assert not (await north.ask(lambda client: client.intent(asked.intent), "reader"))["stopped"]
@@ -377,14 +377,14 @@ async def test_a_node_that_shows_something_else_has_nothing_signed(place, screen
         page.locator("h1", has_text="Waiting").wait_for()
         page.route("**/api/intents/**", lie)
         page.evaluate("hash => { location.hash = hash }", f"#/intent/{asked.intent}")
-        page.locator("h1", has_text="cannot be shown").wait_for()
+        page.locator("h1", has_text="Could not load this page").wait_for()
         assert page.locator("#approve").count() == 0
         return page.locator("#outcome").inner_text()
 
     first = await screen.do(lambda page: shown(page, spliced))
-    assert first == "the node answered with another record than was asked for"
+    assert first == "The node returned a different record from the one requested."
     second = await screen.do(lambda page: shown(page, altered))
-    assert second == "the body is not the one that was signed"
+    assert second == "The record's body does not match its signed header."
 
 
 async def test_who_only_looks_hands_in_nothing(place, screen, houses):
@@ -392,7 +392,7 @@ async def test_who_only_looks_hands_in_nothing(place, screen, houses):
     await enter(screen, houses[SOUTH], "reader")
     await officer(screen, houses[SOUTH], place)
     await screen.do(lambda page: look_at(page, asked.intent))
-    assert "Your link lets you read, but not answer." in await screen.do(text_of("#reads"))
+    assert "Your session is read-only." in await screen.do(text_of("#reads"))
     assert await screen.do(lambda page: page.locator("main button").count()) == 0
     said = await houses[SOUTH].ask(lambda client: client.intent(asked.intent), "reader")
     assert said["approvals"] == []
@@ -404,10 +404,10 @@ async def test_two_histories_are_shown_under_their_member(place, screen):
     stored(homes[NORTH], NORTH, proof_against(homes[SOUTH], SOUTH))
     async with inhabited(homes, NORTH) as houses:
         await enter(screen, houses[NORTH], "reader")
-        await screen.do(lambda page: go(page, "Connected"))
+        await screen.do(lambda page: go(page, "Members"))
         said = await screen.do(text_of(f"article:has(h2:text-is('{SOUTH}'))"))
-    assert "has signed two histories of its log" in said
-    assert "No vote is discounted" in said
+    assert "has signed two conflicting histories of its log" in said
+    assert "Its votes are still counted" in said
 
 
 async def test_a_key_is_not_made_twice(screen, alone):
@@ -415,7 +415,7 @@ async def test_a_key_is_not_made_twice(screen, alone):
 
     def make_another(page: Page) -> str:
         page.locator("#make").click()
-        page.locator("#outcome", has_text="holds a key already").wait_for()
+        page.locator("#outcome", has_text="already has a key").wait_for()
         return page.locator("#companion").inner_text()
 
     address = await enter(screen, alone)
@@ -459,7 +459,7 @@ async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
     monkeypatch.setattr("comity.node.page.events.BEAT_S", 0.2)
     async with pair(place) as houses:
         await enter(screen, houses[SOUTH])
-        await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
+        await screen.do(lambda page: page.locator("text=Nothing is waiting.").wait_for())
         clock.advance(HOURS * HOUR_S)
         await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
         assert "comity page" in await screen.do(text_of("main"))
@@ -485,7 +485,7 @@ async def test_a_session_ends_between_two_requests(place, screen, houses):
 
     south = houses[SOUTH]
     await enter(screen, south)
-    await screen.do(lambda page: go(page, "Decided"))
+    await screen.do(lambda page: go(page, "Decisions"))
     await screen.do(lambda page: end_at(page, "**/api/waiting*"))
     asked = await ask_for_pooled(houses[NORTH])
     await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
@@ -493,7 +493,7 @@ async def test_a_session_ends_between_two_requests(place, screen, houses):
     await enter(screen, south)
     await officer(screen, south, place)
     await screen.do(lambda page: look_at(page, asked.intent))
-    assert "Not submitted" in await screen.do(sign)
+    assert "was not submitted" in await screen.do(sign)
     # The browser itself notes each answer of 401.
     assert [each for each in screen.errors if "status of 401" not in each] == []
 
@@ -511,7 +511,7 @@ async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Brows
             await first.at(tab, lambda page: page.locator("h1", has_text="Overview").wait_for())
             await first.do(lambda page: go(page, "Your key"))
             await second.do(lambda page: page.goto(made["link"]))
-            await second.do(lambda page: page.locator("#status", has_text="used already").wait_for())
+            await second.do(lambda page: page.locator("#status", has_text="already used").wait_for())
             assert await second.do(lambda page: page.locator("nav").is_hidden())
             # A new link is opened in the same tab.
             await enter(second, houses[SOUTH])

@@ -119,7 +119,7 @@ def test_streams_are_bounded() -> None:
     for stream in held:
         watch.require_place()
         stream.__enter__()
-    with pytest.raises(Refused, match="pages are open"):
+    with pytest.raises(Refused, match="already open in"):
         watch.require_place()
     held[0].__exit__(None, None, None)
     watch.require_place()
@@ -386,8 +386,8 @@ async def test_the_command_prints_a_link_for_who_may(alone):
     said = await off(lambda: comity("page", "--home", home))
     assert "http://127.0.0.1:" in said.output
     assert "#code=" in said.output
-    assert "submit what is signed there" in said.output
-    made = (await off(lambda: comity("page", "--look-only", "--json", "--home", home))).json
+    assert "submit records signed in the browser" in said.output
+    made = (await off(lambda: comity("page", "--read-only", "--json", "--home", home))).json
     assert (made["role"], made["seconds"]) == ("reader", 120)
 
 
@@ -395,7 +395,7 @@ async def test_a_node_without_a_page_says_how_to_have_one(place: Path) -> None:
     async with inhabited(found(place, (NORTH,))) as houses:
         said = await off(lambda: comity("page", "--home", houses[NORTH].home.path, status=None))
         assert said.status == 1
-        assert "serves no page" in said.errors
+        assert "web UI is not enabled" in said.errors
         assert "[page]" in said.errors
 
 

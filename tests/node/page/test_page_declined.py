@@ -52,10 +52,10 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
             await officer(screen, south, place)
             await screen.do(lambda page: look_at(page, asked.intent))
             question = await screen.do(partial(decline, reason=f"no{HIDDEN}{HOSTILE}"))
-            assert f"that you do not approve that {NORTH} makes" in question
+            assert f"you decline the request from {NORTH} to create" in question
             assert f"no {HOSTILE}" in question
             outcome = await screen.do(lambda page: page.locator("#outcome").inner_text())
-            assert outcome == f"Your decline was submitted, and sent to {NORTH}."
+            assert outcome == f"Your decision to decline was submitted and sent to {NORTH}."
             assert HOSTILE in await screen.do(lambda page: page.locator("#declined").inner_text())
 
             # The request no longer waits for this person, who can still read it and approve.
@@ -65,10 +65,10 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
                 return page.locator("main").inner_text()
 
             said = await screen.do(listed)
-            assert "One request waits for others" in said
-            assert "for your answer" not in said
-            assert "Read more" in said
-            assert f"operator/7f3a of {SOUTH} declined it: no " in said
+            assert "One request is waiting for someone else" in said
+            assert "for your response" not in said
+            assert "View details" in said
+            assert f"operator/7f3a at {SOUTH} declined this request: no " in said
 
             # It appears where whoever asked is looking, by itself.
             def told(page: Page, view: str, title: str) -> str:
@@ -81,7 +81,7 @@ async def test_an_officer_declines_and_whoever_asked_reads_why(place: Path, at: 
                 assert page.locator("main img").count() == 0
                 return page.locator("main").inner_text()
 
-            sentence = f"declined by spiffe://{SOUTH}/operator/7f3a, {OFFICER} of {SOUTH}: "
+            sentence = f"declined by spiffe://{SOUTH}/operator/7f3a ({OFFICER} at {SOUTH}): "
             views = {
                 "Waiting": "#/waiting",
                 "Request": f"#/intent/{asked.intent}",
@@ -101,7 +101,7 @@ async def test_who_declined_takes_it_back_or_approves(screen, houses, asked):
     def taken_back(page: Page) -> None:
         look_at(page, asked.intent)
         decline(page, "too early")
-        page.locator("#declined button", has_text="Withdraw it").click()
+        page.locator("#declined button", has_text="Withdraw").click()
         page.locator("#outcome", has_text="was withdrawn").wait_for()
         page.locator("#declined").wait_for(state="detached")
 
@@ -152,13 +152,13 @@ async def test_what_is_being_written_and_chosen_outlives_news(place, screen, hou
 
     def asks_why(page: Page) -> None:
         page.evaluate("intent => { location.hash = `#/why/${intent}` }", asked.intent)
-        page.locator("summary", has_text="needs an approval").first.wait_for(state="attached")
+        page.locator("summary", has_text="Requires: approval").first.wait_for(state="attached")
         page.locator("#why-name").fill("pat")
 
     await screen.do(asks_why)
     await north.ask(lambda client: client.withdraw_intent(WithdrawalForm(asked.intent)), "operator")
     await screen.do(
-        lambda page: page.locator("summary", has_text="needed an approval").first.wait_for(state="attached")
+        lambda page: page.locator("summary", has_text="Required: approval").first.wait_for(state="attached")
     )
     assert await screen.do(lambda page: page.locator("#why-name").input_value()) == "pat"
     assert screen.errors == []

@@ -45,7 +45,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         assert tops[0] > page.locator(".lane").last.bounding_box()["y"] > tops[1]
         assert page.locator(".step").all_inner_texts() == [
             "allowed",
-            "allowed in part\nwithheld\ninst\nage\nmeal_cal\n1 condition",
+            "partly allowed\nwithheld\ninst\nage\nmeal_cal\n1 condition",
         ]
         places = [each.bounding_box()["x"] for each in boxes.all()]
         return boxes.all_inner_texts(), places, page.locator("#ancestors li").all_inner_texts()
@@ -57,10 +57,10 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         ["patients", "version 1"],
     ]
     assert places == sorted(places, reverse=True)
-    assert told[0] == f"plain/a of {SOUTH}, version 1: allowed, made from {NORTH}/released"
+    assert told[0] == f"plain/a at {SOUTH}, version 1: allowed, derived from {NORTH}/released"
     assert told[1].splitlines()[:2] == [
-        f"released of {NORTH}, version 1: allowed in part, made from patients",
-        "Withheld: inst, age and meal_cal",
+        f"released at {NORTH}, version 1: partly allowed, derived from patients",
+        "Withheld: inst, age, and meal_cal",
     ]
 
     def partners(page: Page) -> str:
@@ -68,7 +68,7 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         page.locator("article .because").wait_for()
         return page.locator("article").inner_text()
 
-    assert "The organizations have allowed a part of it." in await screen.do(partners)
+    assert "The members allowed this request with restrictions." in await screen.do(partners)
 
     def used(page: Page) -> list[str]:
         page.locator("#to-uses").click()
@@ -76,9 +76,9 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         return page.locator("main li").all_inner_texts()
 
     use, made = await screen.do(used)
-    assert use.startswith(f"An automated pipeline of {SOUTH}, for the purpose ")
-    assert ", to make plain/a: once, last " in use
-    assert made.startswith("plain/a, last ")
+    assert use.startswith(f"An automated pipeline at {SOUTH}, for the purpose ")
+    assert ", to create plain/a: once, most recently on " in use
+    assert made.startswith("plain/a, last created on ")
     copy = ReleaseForm(decode_sidecar(b64decode(own)).actuation.hex(), NORTH, copying=True)
     assert (await south.ask(lambda client: client.releasable(copy))).record
 
@@ -86,14 +86,14 @@ async def test_a_lineage_is_drawn_back_through_a_partner(screen, houses):
         page.evaluate("location.hash = '#/uses/30/plain/a'")
         return page.locator("#copies li").inner_text()
 
-    assert f"{NORTH} got a copy of version 1, " in await screen.do(copied)
+    assert f"{NORTH} received a copy of version 1, " in await screen.do(copied)
 
     def fetched(page: Page) -> str:
         page.route("**/api/uses*", as_fetch)
         page.evaluate("location.hash = '#/uses/365/plain/a'")
         return page.locator("#fetches li").inner_text()
 
-    assert f"{NORTH} was given the table of version 1, " in await screen.do(fetched)
+    assert f"{NORTH} fetched the table of version 1, " in await screen.do(fetched)
     assert screen.errors == []
 
 
@@ -108,7 +108,7 @@ async def test_a_column_is_called_withheld_only_if_the_record_shows_it(screen, h
     for words, media_type, columns, withheld in (
         ("withheld", engine_type("duckdb", is_applied=True), ["time"], ["age"]),
         ("not allowed", "text/csv", ["time"], []),
-        ("checked as absent", engine_type("duckdb", is_applied=False), ["time"], None),
+        ("confirmed absent", engine_type("duckdb", is_applied=False), ["time"], None),
         ("not allowed,\nbut not checked", "text/csv", [], None),
     ):
         output = OutputForm("released", columns=["age", "time"], media_type=media_type)
@@ -166,11 +166,11 @@ async def test_a_lineage_of_hundreds_is_drawn_in_part_and_listed(at, alone):
             assert page.locator(".box").count() == 24
             arrow = page.locator(".step").last.inner_text()
             assert "in 3 of 1,000\nnot allowed,\nbut not checked\nin some versions" in arrow
-            assert arrow.endswith("and 27 more\n1 condition\n2 inputs not drawn")
+            assert arrow.endswith("and 27 more\n1 condition\n2 inputs not shown")
             assert page.locator("#ancestors li").count() == 500
             said = page.locator("main").inner_text()
-            assert "The drawing has 24 of the nearest data sets. The list has 476 more." in said
-            assert "7 more distant data sets are not listed." in said
+            assert "The diagram shows 24 of the closest assets. The list below includes 476 more." in said
+            assert "Additional upstream assets not listed: 7." in said
             assert HOSTILE in said
             assert page.locator("main img").count() == 0
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
@@ -190,15 +190,15 @@ async def test_decisions_are_charted_by_day(screen, houses):
     await enter(screen, north)
 
     def look(page: Page) -> str:
-        go(page, "Decided")
+        go(page, "Decisions")
         page.locator("#chart summary").click()
         assert page.locator("#chart g").count() == 90
         return page.locator("#chart").inner_text()
 
     said = await screen.do(look)
-    assert "Requests of the last 90 days: 2 allowed, 1 allowed in part, 1 refused." in said
+    assert "Requests in the last 90 days: 2 allowed, 1 partly allowed, 1 refused." in said
     # Midnight may pass between the steps.
     _, *days = (line.split("\t")[1:] for line in said.splitlines() if line.count("\t") == 3)
     assert [sum(map(int, column)) for column in zip(*days, strict=True)] == [2, 1, 1]
-    assert "still counting" not in said
+    assert "not finished counting" not in said
     assert screen.errors == []

@@ -37,14 +37,14 @@ async def test_the_overview_shows_each_column_of_an_export_with_its_state(place,
         def rows(page):
             go(page, "Overview")
             page.locator("#exports summary").click()
-            assert "it was written as an export" in page.inner_text("#left")
+            assert "Written as an export" in page.inner_text("#left")
             return [" ".join(text.split()) for text in page.locator("#exports tbody tr").all_inner_texts()]
 
         closed, opened = await screen.do(rows)
-        assert f"undecided {HOSTILE} kept measure_00, " in closed
+        assert f"needs review {HOSTILE} exported measure_00, " in closed
         assert closed.endswith("and measure_11 replaced email withheld notes")
         assert "comity policy review" in closed
-        assert "It is open" in opened
+        assert "Open export" in opened
         assert "to_csv in job.py:7" in opened
         assert screen.errors == []
         assert await screen.do(lambda page: faults(page, PHONES)) == []

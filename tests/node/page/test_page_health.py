@@ -23,7 +23,7 @@ async def test_something_that_has_ended_stays_a_problem_with_its_command(place, 
 
         def overview(page):
             go(page, "Overview")
-            page.get_by_text("the token of the worker etl-1 expired on").wait_for()
+            page.get_by_text("the token for worker etl-1 expired on").wait_for()
             return page.inner_text("main")
 
         text = await screen.do(overview)

@@ -36,11 +36,11 @@ async def test_a_list_that_is_cut_says_so(place, monkeypatch, screen):
         north, south = houses[NORTH], houses[SOUTH]
         await found_wrong(north)
         await enter(screen, north)
-        await screen.do(says("Data sets that have problems and are not listed: 1."))
-        await screen.do(says("Older decisions are not listed.", "Decided"))
+        await screen.do(says("Additional assets with problems not shown: 1."))
+        await screen.do(says("Older decisions are not listed.", "Decisions"))
         asked = await ask_for_pooled(north)
         assert (await submit(north, pooled(run="run-2", inputs=[]))).outcome == "defer"
-        await screen.do(says("Requests that wait and are not listed: 1.", "Waiting"))
+        await screen.do(says("Additional waiting requests not shown: 1.", "Waiting"))
         await screen.do(lambda page: page.locator("#count", has_text="2").wait_for())
         await enter(screen, south)
         await officer(screen, south, place)

@@ -125,12 +125,12 @@ def test_only_a_valid_id_token_logs_in(small: SmallProvider) -> None:
         ("claims", {"nonce": "other"}, "nonce"),
         *(("claims", {name: None}, name) for name in ("iss", "aud", "sub", "exp", "nonce")),
         ("claims", {"sub": ""}, "sub"),
-        ("sign", unsigned, "not valid"),
+        ("sign", unsigned, "ID token is invalid"),
         ("sign", lambda claims: jwt.encode({"alg": "HS256", "kid": kid}, claims, shared), "Algorithm"),
         ("sign", lambda claims: jwt.encode({"alg": "ES256", "kid": kid}, claims, new_key()), "BadSignature"),
-        ("tokens", {"id_token": "no.token.here"}, "not valid"),
-        ("tokens", {"id_token": None}, "no ID token"),
-        ("tokens", {"more": "x" * ANSWER_BYTES_MAX}, "not as OpenID Connect requires"),
+        ("tokens", {"id_token": "no.token.here"}, "ID token is invalid"),
+        ("tokens", {"id_token": None}, "did not return an ID token"),
+        ("tokens", {"more": "x" * ANSWER_BYTES_MAX}, "not a valid OpenID Connect response"),
     ]
     for name, value, why in bad:
         with pytest.MonkeyPatch.context() as patch:
@@ -173,7 +173,7 @@ async def test_only_people_whom_the_settings_name_get_in(small: SmallProvider, m
 async def test_a_person_in_too_many_groups_is_told_why(small: SmallProvider, mock_clock: MockClock) -> None:
     small.claims = {"groups": None, "_claim_names": {"groups": "src1"}}
     async with desk(small, mock_clock) as here:
-        with pytest.raises(Refused, match="has left out the groups"):
+        with pytest.raises(Refused, match="omitted the groups"):
             await here.log_in()
         small.user |= {"groups": ["officers"]}
         assert await here.log_in()
@@ -185,8 +185,8 @@ def test_the_request_suits_the_provider(small: SmallProvider) -> None:
     small.metadata = {"scopes_supported": ["openid"], "authorization_endpoint": f"{small.issuer}/in?p=1"}
     assert re.search(r"/in\?p=1&.*scope=openid\+profile$", provider.login_url({}))
     for small.metadata, why in (
-        ({"issuer": "https://other.example"}, "issuer is 'https://other.example'"),
-        ({"authorization_endpoint": "javascript:alert(1)"}, "names the endpoint"),
+        ({"issuer": "https://other.example"}, "issuer as 'https://other.example'"),
+        ({"authorization_endpoint": "javascript:alert(1)"}, "lists an invalid endpoint"),
     ):
         with pytest.raises(ProviderError, match=why):
             provider.login_url({})
@@ -217,10 +217,10 @@ async def test_a_login_ends_only_in_the_browser_that_began_it(
             (ORIGIN, f"9{ticket}"),
             ("http://localhost", ticket),
         ):
-            with pytest.raises(Refused, match="did not begin here"):
+            with pytest.raises(Refused, match="was not started from this web UI"):
                 await here.logins.finish(origin, held, asked["state"], asked["nonce"])
         await here.after(TICKET_S + 1)
-        with pytest.raises(Refused, match="too old"):
+        with pytest.raises(Refused, match="has expired"):
             await here.logins.finish(ORIGIN, ticket, asked["state"], asked["nonce"])
         assert small.forms == []
 
@@ -274,7 +274,7 @@ async def test_logins_that_wait_hold_up_no_recheck(small: SmallProvider, mock_cl
             for _ in range(THREADS_MAX):
                 nursery.start_soon(here.logins.finish, ORIGIN, ticket, asked["state"], asked["nonce"])
             await until(lambda: len(small.forms) > THREADS_MAX)
-            with pytest.raises(Refused, match="too many"):
+            with pytest.raises(Refused, match="Too many"):
                 await here.begin()
             await here.after(RECHECK_S / 2, lambda: here.sessions.left(session) == RECHECK_S)
             small.takes_codes.set()
@@ -300,13 +300,16 @@ def test_logins_are_bounded_and_end_no_session_of_a_link() -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"login_groups": ()}, "say who may log in"),
-        ({"login_everybody": True}, "say who may log in"),
+        ({"login_groups": ()}, "specify who may log in"),
+        ({"login_everybody": True}, "specify who may log in"),
         ({"login_client_id": ""}, "client_id"),
-        ({"page_listen": ""}, "the page is off"),
+        ({"page_listen": ""}, "login requires the web UI"),
         ({"login_issuer": "http://login.example"}, "use https"),
-        ({"login_groups_claim": "email"}, "mail address"),
-        ({"login_issuer": GOOGLE, "login_groups": (), "login_everybody": True}, "anybody can have"),
+        ({"login_groups_claim": "email"}, "email addresses"),
+        (
+            {"login_issuer": GOOGLE, "login_groups": (), "login_everybody": True},
+            "anyone with a Google account",
+        ),
     ],
 )
 def test_settings_that_let_in_too_many_or_nobody_are_refused(changes: dict[str, Any], why: str) -> None:
@@ -325,17 +328,23 @@ def test_check_and_doctor_ask_the_provider(small: SmallProvider, place: Path) ->
         )
 
     small.refusal = (400, "invalid_grant")
-    assert finding() == ("ok", f"{small.issuer} answers; a disabled person loses the page within 300 s")
+    assert finding() == (
+        "ok",
+        (
+            f"The login provider {small.issuer} is responding. Users who are disabled at the provider lose access"
+            " to the web UI within 300 seconds."
+        ),
+    )
     small.refusal = (401, "invalid_client")
     (warning,) = comity("config", "check", "--home", home.path, "--json").json["warnings"]
-    assert "check client_id and secret_file" in warning
+    assert "Check `client_id` and `secret_file`" in warning
     assert SECRET not in warning
     assert finding()[0] == "warning"
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "joserfc", None)
         assert finding() == (
             "wrong",
-            "[login] needs the package joserfc: install Comity with its extra `node`",
+            "The [login] settings require the joserfc package. Install Comity with the `node` extra.",
         )
 
 

@@ -83,7 +83,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen)
         credential, _ = sign_credential(hand_of(north.home), wish)
         await submit_record(north, credential)
         other = hand_of(north.home).holder(place / "other.pem", credential)
-        with pytest.raises(NodeError, match="run run-1 would be refused with this ticket"):
+        with pytest.raises(NodeError, match="Run run-1 would be refused with this ticket"):
             await submit_record(north, launch_ticket(other, TicketWords("run-1", "study", ("**",))))
         assert (await standing(north)).standing == "waits"
 
@@ -101,7 +101,7 @@ async def test_a_person_puts_their_name_to_a_run_that_was_clicked(place, screen)
         said = await screen.do(signed)
         for word in ("operator/clicks", "run-1", "study", f"{NORTH}/survival", f"{NORTH}/plain/report"):
             assert word in said, word
-        assert "You have signed the run" in said
+        assert "You signed the run" in said
 
         # Its queue is told, and asks again with the ticket: the run goes on under the person's credential.
         ready = await standing(north)

@@ -66,9 +66,9 @@ async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, scr
             await trio.to_thread.run_sync(write)
         await enter(screen, houses[NORTH], "reader")
         text = await screen.do(read)
-        assert "the kept column `time` has 1 e-mail address" in text
+        assert "column `time` has 1 email address" in text
         assert "Who can fix it" in text
-        assert "No result is recorded: the step was stopped" in text
+        assert "No result was recorded, because the step was stopped" in text
         assert ADDRESS not in await screen.do(lambda page: page.content())
         assert screen.errors == []
 
@@ -93,11 +93,11 @@ async def test_a_reader_downloads_a_report_that_verifies(place: Path, screen, al
     period = {"since": today, "until": today}
 
     def download(page: Page) -> None:
-        go(page, "Decided")
+        go(page, "Decisions")
         page.click("#to-report")
         with page.expect_download() as started:
             page.click("#report")
-            page.locator("#outcome", has_text="is writing").wait_for()
+            page.locator("#outcome", has_text="is generating the report").wait_for()
         started.value.save_as(zipped)
 
     await screen.do(download)
@@ -134,7 +134,7 @@ async def test_a_report_is_about_the_coalition_that_the_page_shows(in_two_coalit
     def download(page: Page, coalition: str) -> bytes:
         with page.expect_event("load"):
             page.select_option("#coalition", coalitions[coalition])
-        go(page, "Decided")
+        go(page, "Decisions")
         page.click("#to-report")
         page.locator("main .lead", has_text=f"coalition {coalition}").wait_for()
         with page.expect_download() as started:

@@ -58,7 +58,7 @@ class Visit:
 
     def read(self, page: Page) -> None:
         self.follow(page, "nav [href='#/overview']", "Overview")
-        assert f"{SOUTH}\ngot a copy" in page.inner_text("#left")
+        assert f"{SOUTH}\nReceived a copy" in page.inner_text("#left")
         assert "1 step." in page.inner_text("#state")
         page.locator("#left a").focus()
 
@@ -66,7 +66,7 @@ class Visit:
         page.locator("#refused a").wait_for()
         assert page.locator("#left a:focus").count() == 1, "an update has taken the focus"
         self.follow(page, "#left a", "Uses")
-        self.follow(page, "nav [href='#/decided']", "Decided")
+        self.follow(page, "nav [href='#/decided']", "Decisions")
         self.follow(page, "main h2 a", "Why")
         page.evaluate("location.hash = '#/lineage/released'")
         self.check(page, "#drawing")
@@ -76,7 +76,7 @@ class Visit:
         page.wait_for_function("() => document.getElementById('drawing').scrollLeft > 0")
         self.follow(page, "nav [href='#/agents']", "Agents")
         self.follow(page, "#agents a", "agent")
-        self.follow(page, "nav [href='#/connected']", "Connected")
+        self.follow(page, "nav [href='#/connected']", "Members")
         self.follow(page, "nav [href='#/key']", "Your key")
 
     def answer(self, page: Page) -> None:
@@ -100,7 +100,7 @@ class Visit:
     def leave(self, page: Page) -> None:
         page.locator("nav [href='#/overview']").press("Enter")
         self.check(page, f"#state li:has-text('{SOUTH}: ')")
-        assert "nothing can be decided now" in page.inner_text("#state")
+        assert "no decisions can be made right now" in page.inner_text("#state")
         page.locator("#leave").press("Enter")
         self.check(page, "#title:focus:has-text('Signed out')")
 

@@ -55,7 +55,7 @@ def enter(page, member, *options):
 
 
 def open_question(page):
-    go(page, "Questions")
+    go(page, "Queries")
     page.locator("article", has_text=MARKUP).locator("a").press("Enter")
     page.locator("#sql").wait_for()
 
@@ -72,7 +72,8 @@ def judge(page, north, key):
     assert MARKUP in page.inner_text("#table-rows")
     facts = page.inner_text(".labelled")
     assert all(
-        words in facts for words in (*SQL.split("\n"), f"{INSTITUTE} asks", "at least 5 persons", "study")
+        words in facts
+        for words in (*SQL.split("\n"), f"{INSTITUTE} is querying", "at least 5 people", "study")
     )
     page.click("#approve-0")
     page.click("#sign")
@@ -101,7 +102,7 @@ async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
         institute.comity("pool", SQL, "--partial")
         enter(page, institute)
         open_question(page)
-        assert f"lack the answer of {NORTH}" in page.inner_text("#pooled")
+        assert f"do not include a response from {NORTH}" in page.inner_text("#pooled")
         assert page.locator("td:has-text('at least 20') .open").count() == 1
 
         judge(page, north, person[1])
@@ -121,9 +122,9 @@ async def test_an_officer_judges_an_answer_and_the_asker_sees_bars(study, at):
         assert faults(page) == []
         turn_many_rows(page)
         institute.comity("invalidate", version)
-        page.locator("#pooled", has_text="not shown any more").wait_for()
+        page.locator("#pooled", has_text="can no longer be displayed").wait_for()
 
-        enter(page, institute, "--look-only")
+        enter(page, institute, "--read-only")
         fetch = "async path => (await import('/files/server.js')).get(path).catch(error => error.code)"
         assert page.evaluate(fetch, f"/api/figures/{version}") == "role_forbidden"
 
@@ -135,9 +136,9 @@ async def test_the_page_shows_a_table_one_with_bars_for_percentages(study, at):
     def visit(page):
         study[0].comity("pool", "--describe", "visits", "--columns", "ward,days", "--sites", SOUTH)
         enter(page, study[0])
-        go(page, "Questions")
+        go(page, "Queries")
         page.locator("article", has_text="DESCRIBE").locator("a").press("Enter")
-        page.locator("#pooled", has_text=f"No data cut at {SOUTH}").wait_for()
+        page.locator("#pooled", has_text=f"no data cut at {SOUTH}").wait_for()
         assert page.locator("tr:has-text('ward=east') td:has-text('40 (74.1%)') .certain").count() == 1
         assert page.locator("tr:has-text('days, mean (SD)')").locator(".bar").count() == 0
         assert faults(page) == []
@@ -152,7 +153,7 @@ def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path
     question = next(entry for entry in north.comity("offer")["questions"] if entry["sql"] == sql)
     answer, in_study = question["answer_asset"], ("--coalition", "study")
     eventually(lambda: any(body["page"].endswith(f"#/result/{question['answer']}") for body in notifications))
-    assert f"the answer to a question of {INSTITUTE}" in north.says("waiting")
+    assert f"the response to a query from {INSTITUTE}" in north.says("waiting")
     outputs = [
         north.says("release", "show", answer, *person),
         north.says("release", "approve", answer, "--yes", *person),
@@ -168,4 +169,6 @@ def test_commands_state_no_padding_and_no_failure(study, notifications, tmp_path
     comity("verify", tmp_path / "report")
     rows = list(map(json.loads, (tmp_path / "report" / LINES).read_text().splitlines()))
     assert {row["rows_made"] for row in rows if row["versions"]} == {None}
-    assert any(f"asked to read {NORTH}/visits for pooled queries" in row["text"] for row in rows)
+    assert any(
+        f"requested permission to read {NORTH}/visits for pooled queries" in row["text"] for row in rows
+    )

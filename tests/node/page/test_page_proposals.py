@@ -47,13 +47,13 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
 
         def look(page: Page) -> str:
             go(page, "Waiting")
-            page.get_by_text("Changes of the coalition").wait_for(timeout=1000 * DEADLINE_S)
+            page.get_by_text("Proposed coalition changes").wait_for(timeout=1000 * DEADLINE_S)
             return page.locator("main").inner_text()
 
         said = await screen.do(look)
         assert f"{NORTH} proposes: {EAST} joins" in said
-        assert "; other members publish reference values." in said
-        assert f"Signatures of newcomers do not count towards these: {EAST}" in said
+        assert "; the set of members that can publish reference values changes." in said
+        assert f"Signatures from these invitees do not count toward that number: {EAST}" in said
         assert "study_grows" in said
         assert "comity coalition proposals" in said
 
@@ -63,15 +63,17 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
         await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
 
         def look_again(page: Page) -> str:
-            page.get_by_text("declined by").wait_for(timeout=1000 * DEADLINE_S)
+            page.get_by_text("Declined by").wait_for(timeout=1000 * DEADLINE_S)
             assert page.locator("main img").count() == 0
             return page.locator("main").inner_text()
 
         said = await screen.do(look_again)
         assert f"{SOUTH} ({HOSTILE})" in said
-        assert "Only one of them" not in said
+        assert "Only one of these proposals" not in said
         await trio.to_thread.run_sync(propose, south, drafted(south, publishers=(NORTH,)))
-        await screen.do(lambda page: page.get_by_text("Only one of them").wait_for(timeout=1000 * DEADLINE_S))
+        await screen.do(
+            lambda page: page.get_by_text("Only one of these proposals").wait_for(timeout=1000 * DEADLINE_S)
+        )
 
         # The owner of an input leaves while a request waits.
         await equip(south)
@@ -86,5 +88,5 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
             return page.locator("#warnings").inner_text()
 
         said = await screen.do(against)
-        assert f"{NORTH} owns an input and must consent, but has left the coalition." in said
+        assert f"{NORTH} owns an input and must consent to its use, but has left the coalition." in said
         assert screen.errors == []

@@ -25,7 +25,7 @@ from world import NORTH
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/operate.md").read_text().partition("## Serve the web page")[2].partition("\n## ")[0]
+PAGE = (ROOT / "docs/operate.md").read_text().partition("## Serve the web UI")[2].partition("\n## ")[0]
 
 
 def block(language: str) -> str:
@@ -69,7 +69,7 @@ async def test_an_officer_approves_through_nginx(place: Path, at: Browsers) -> N
                 def entered(page: Page) -> bool:
                     page.goto(link)
                     go(page, "Waiting")
-                    page.locator("text=Nothing waits.").wait_for()
+                    page.locator("text=Nothing is waiting.").wait_for()
                     return bool(page.evaluate("isSecureContext"))
 
                 assert await screen.do(entered)

@@ -74,9 +74,9 @@ async def test_the_title_and_the_question_are_of_what_was_signed(screen, asked):
         return [page.locator(each).inner_text() for each in ("#title", "#sure")]
 
     sentence, asked_last = await screen.do(question)
-    assert sentence == "Request to make pooled"
+    assert sentence == "Request to create pooled"
     assert "somebody else" not in asked_last
-    assert f"{NORTH} may make pooled for the purpose survival_study," in asked_last
+    assert f"you approve {NORTH} creating pooled for the purpose survival_study," in asked_last
 
 
 async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, houses):
@@ -97,7 +97,7 @@ async def test_nobody_signs_as_somebody_else_than_was_chosen(place, screen, hous
     body = Revocation(salt=NO_SALT, reason="withdrawn")
     taken = organization.write("revocation", body, int(time.time()), subject=(chosen.id,))
     await submit_record(south, taken)
-    await screen.do(lambda page: page.locator("text=You answer as").wait_for())
+    await screen.do(lambda page: page.locator("text=You are responding as").wait_for())
     assert await screen.do(lambda page: page.locator("#sign").count()) == 0
     assert screen.errors == []
 
@@ -112,11 +112,11 @@ async def test_who_went_on_before_the_answer_is_told_it(screen, houses, asked):
         page.locator("#approve").click()
         with page.expect_request("**/api/records"):
             page.locator("#sign").click()
-        go(page, "Decided")
+        go(page, "Decisions")
         held[0].abort()
-        page.locator("#status", has_text="Not submitted").wait_for()
-        go(page, "Connected")
-        page.locator("#status", has_text="Not submitted").wait_for(state="hidden")
+        page.locator("#status", has_text="was not submitted").wait_for()
+        go(page, "Members")
+        page.locator("#status", has_text="was not submitted").wait_for(state="hidden")
 
     await screen.do(sign_and_leave)
     assert await approvals(houses[SOUTH], asked.intent) == []

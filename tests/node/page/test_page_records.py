@@ -143,12 +143,12 @@ async def test_a_key_from_a_file_is_the_same_key(place, screen, alone):
             page.locator("#outcome", has_text=words).wait_for()
             assert page.locator("#companion").count() == 0
 
-        refused("locked.pem", "", "under a passphrase")
-        refused("locked.pem", "guessed", "the passphrase is wrong")
-        refused("other.pem", "secret", "in a way that this page does not open")
-        refused("padded.pem", "guess 219", "the passphrase is wrong")
-        refused("no.pem", "", "not an Ed25519 key")
-        refused("none.pem", "", "no private key in PEM")
+        refused("locked.pem", "", "Enter its passphrase")
+        refused("locked.pem", "guessed", "The passphrase is incorrect")
+        refused("other.pem", "secret", "an encryption scheme that the web UI does not support")
+        refused("padded.pem", "guess 219", "The passphrase is incorrect")
+        refused("no.pem", "", "does not contain an Ed25519 key")
+        refused("none.pem", "", "does not contain a private key in PEM format")
         import_key(page, place / "locked.pem", "secret")
         locked = json.loads(page.locator("#companion").inner_text())
         page.locator("#forget").click()

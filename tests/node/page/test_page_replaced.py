@@ -76,7 +76,7 @@ async def test_seven_tabs_learn_the_news_and_approve(place, screen, houses):
     tabs = [await screen.tab() for _ in range(6)]
     for tab in tabs:
         await screen.at(tab, lambda page: page.goto(f"{address}#/waiting"))
-        await screen.at(tab, lambda page: page.locator("main", has_text="Nothing waits").wait_for())
+        await screen.at(tab, lambda page: page.locator("main", has_text="Nothing is waiting").wait_for())
     assert await screen.do(quoted) == [
         "\u201eja\u201c und \u201cyes\u201d",
         r"a\u{201d} says \u{201c}b",

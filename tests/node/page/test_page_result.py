@@ -44,7 +44,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
 @id("small") @mode("restrict") @reason("small") @obliges("min_count(column=PATIENT, least=1)")
 forbid(principal, action == Action::"materialize", resource in DataClass::"health");
 """
-TOTALS = "a total minus the figures shown can reveal a small count"
+TOTALS = "Subtracting the values shown from a total can reveal a small count"
 COLUMNS = (
     ColumnClass("note", "plain"),
     ColumnClass("patient", "plain"),
@@ -146,7 +146,7 @@ def answer(page: Page, button: str, then: str, reason: str = "") -> None:
     page.locator("button", has_text=button).click()
     if reason:
         page.locator("#reason").fill(reason)
-    if button != "Withdraw it":
+    if button != "Withdraw":
         page.locator("#sign").click()
     page.locator(".labelled", has_text=then).wait_for()
 
@@ -162,15 +162,17 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
         assert first["parts"] == []
         assert TOTALS in " ".join((await here.type("release", "show", "visits")).output.split())
         await enter(screen, here.north)
-        assert "has no such credential" in await screen.do(lambda page: open_result(page, first["version"]))
+        assert "does not have the required credential" in await screen.do(
+            lambda page: open_result(page, first["version"])
+        )
 
         def answers(page: Page) -> None:
             facts = with_key(page, place, first["version"])
-            assert f"{SOUTH} gets a copy after an approval" in facts
+            assert f"{SOUTH} will receive a copy after approval" in facts
             assert TOTALS in facts
-            answer(page, "Decline", "has declined it", "too early")
-            answer(page, "Withdraw it", "gets a copy after")
-            answer(page, "Approve", "it is approved")
+            answer(page, "Decline", "declined it", "too early")
+            answer(page, "Withdraw", "will receive a copy after")
+            answer(page, "Approve", "which has been approved")
 
         await screen.do(answers)
         copy = ReleaseForm(first["version"], SOUTH, copying=True)
@@ -183,7 +185,7 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
 
         def looks(page: Page) -> str:
             go(page, "Waiting")
-            page.locator("main h2", has_text="has made version 2 of").wait_for()
+            page.locator("main h2", has_text="created version 2 of").wait_for()
             open_result(page, second["version"])
             page.locator("h1 + .labelled", has_text="Version 2").wait_for()
             page.locator("#look").click()
@@ -204,7 +206,7 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(place, 
         assert all(
             each in printed for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
         )
-        assert (await here.type("uses", "visits")).output.count("person/dpo looked at the rows") == 3
+        assert (await here.type("uses", "visits")).output.count("person/dpo viewed the rows") == 3
         await only_the_officer_gets_rows(here, second)
         stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
         assert b"canary-7f3a" not in stored
@@ -228,40 +230,42 @@ async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
     ]
     organization = hand_of(north.home).organization(None, others[0].coalition)
     for author in (*others, organization):
-        assert "only shown to a person of" in await here.refusal(request(author, result))
+        assert "who can approve this result can view its rows" in await here.refusal(request(author, result))
     officer = await here.holder("deputy", north)
     good = request(officer, result)
-    assert "does not verify" in await here.refusal(
+    assert "Cannot verify the preview request" in await here.refusal(
         good.encoded().replace(good.signatures[0].value, bytes(64))
     )
-    assert "not a request to look" in await here.refusal(request(officer, result, claim="approval"))
-    assert "other content" in await here.refusal(request(officer, result, shown=bytes(32)))
+    assert "not a request to preview" in await here.refusal(request(officer, result, claim="approval"))
+    assert "does not match the version" in await here.refusal(request(officer, result, shown=bytes(32)))
     assert "node's clock" in await here.refusal(request(officer, result, FRESH_S + 1))
-    with pytest.raises(NodeError, match="only when rows are shown"):
+    with pytest.raises(NodeError, match="only when the rows are displayed"):
         await submit_record(north, good)
     assert (await here.type("uses", "visits", "--json")).json["looks"] == before
     assert await north.ask(lambda client: client.look(good.encoded()), "operator")
-    assert "used already" in await here.refusal(good)
+    assert "already used" in await here.refusal(good)
     revoked = Revocation(NO_SALT, reason="withdrawn")
     await submit_record(
         north,
         organization.write("revocation", revoked, int(time.time()), subject=(officer.authority or b"",)),
     )
-    assert "only shown to a person of" in await here.refusal(request(officer, result))
+    assert "who can approve this result can view its rows" in await here.refusal(request(officer, result))
 
 
 async def test_without_a_runner_the_records_are_shown_with_what_to_do(place: Path, at: Browsers) -> None:
     async with clinic(place) as here:
         said = await here.show("visits", status=1)
-        assert 'data = ["FOLDER OF THE TABLES"]' in said.errors
+        assert 'data = ["DATA DIRECTORY"]' in said.errors
         assert all(each in said.output for each in ("3 rows", "quasi_identifier", "withdrawals"))
         version = (await here.type("release", "show", "visits", "--json")).json["version"]
         with at.screen() as screen:
             await enter(screen, here.north)
-            assert "cannot show rows yet" in await screen.do(lambda page: with_key(page, place, version))
+            assert "not set up to display rows" in await screen.do(
+                lambda page: with_key(page, place, version)
+            )
         with at.screen() as screen:
             await enter(screen, here.north, "reader")
-            assert "only lets you read" in await screen.do(lambda page: with_key(page, place, version))
+            assert "session is read-only" in await screen.do(lambda page: with_key(page, place, version))
         await here.type("verification", "publish", version, "--failed", "--check", "wrong")
-        assert "found wrong" in (await here.show(version, status=1)).errors
+        assert "it is no longer valid" in (await here.show(version, status=1)).errors
         assert (await here.type("uses", "visits", "--json")).json["looks"] == []

@@ -38,44 +38,44 @@ def asked(**changes: Any) -> Any:
     } | changes
 
 
-PIPELINE = f"An automated pipeline of {NORTH}"
+PIPELINE = f"An automated pipeline at {NORTH}"
 CARE = " for the purpose care."
 NO_SPELLING = "_u-cmVsZWFzZWQvYWxs_"
 """It holds `released/all`, which are two parts."""
 CASES: list[tuple[Any, str]] = [
-    (asked(), f"{PIPELINE} wants to make pooled{CARE}"),
+    (asked(), f"{PIPELINE} wants to create pooled{CARE}"),
     # The requester: a person, an agent of another organization, and somebody whose credential is not known.
     (
         asked(requester=f"spiffe://{NORTH}/operator/7f", requester_kind="person", open=False),
-        f"The person operator/7f of {NORTH} wanted to make pooled{CARE}",
+        f"User operator/7f at {NORTH} asked to create pooled{CARE}",
     ),
     (
         asked(requester=f"spiffe://{SOUTH}/agent/x", requester_kind="agent"),
-        f"The agent agent/x of {SOUTH}, for {NORTH}, wants to make pooled{CARE}",
+        f"Agent agent/x at {SOUTH}, on behalf of {NORTH}, wants to create pooled{CARE}",
     ),
-    (asked(requester_kind=""), f"node/n1 of {NORTH} wants to make pooled{CARE}"),
+    (asked(requester_kind=""), f"node/n1 at {NORTH} wants to create pooled{CARE}"),
     # The outputs: partitions, and more data sets than anybody reads in a sentence.
     (
         asked(assets=[made(f"{NORTH}/a", "2026"), made(f"{NORTH}/b/c", "x", "y")]),
-        f"{PIPELINE} wants to make a (partition 2026) and b/c (2 partitions){CARE}",
+        f"{PIPELINE} wants to create a (partition 2026) and b/c (2 partitions){CARE}",
     ),
     (
         asked(assets=[made(f"{NORTH}/{name}") for name in "abcde"]),
-        f"{PIPELINE} wants to make a, b, c and 2 more{CARE}",
+        f"{PIPELINE} wants to create a, b, c, and 2 more{CARE}",
     ),
     # Names are shown as people gave them. Only a part that a node has spelled is read as one.
     (
         asked(assets=[made(asset_spelled(f"{NORTH}/größe der <i>praxis")), made(f"{NORTH}/{NO_SPELLING}")]),
-        f"{PIPELINE} wants to make größe der <i>praxis and {NO_SPELLING}{CARE}",
+        f"{PIPELINE} wants to create größe der <i>praxis and {NO_SPELLING}{CARE}",
     ),
     # The partitions of one data set are in several groups if they read other data.
     (
         asked(assets=[made(f"{NORTH}/a", "x"), made(f"{NORTH}/a", "y", "z")]),
-        f"{PIPELINE} wants to make a (3 partitions){CARE}",
+        f"{PIPELINE} wants to create a (3 partitions){CARE}",
     ),
     # A preview, and a step of a held run for which nobody could be asked yet.
-    (asked(realm="preview/trial"), f"{PIPELINE} wants to make pooled as a preview (trial){CARE}"),
-    (asked(requester="", purpose="", realm=""), f"{NORTH} wants to make pooled."),
+    (asked(realm="preview/trial"), f"{PIPELINE} wants to create pooled as a preview (trial){CARE}"),
+    (asked(requester="", purpose="", realm=""), f"{NORTH} wants to create pooled."),
 ]
 
 

@@ -108,9 +108,9 @@ async def test_hostile_names_are_text(place, monkeypatch, screen):
 
 async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, houses):
     sentences = {
-        (True, False): "The requester says that the result can be rolled back.",
-        (False, False): "The requester does not say that the result can be rolled back.",
-        (True, True): "It also has an effect elsewhere, which nobody can undo.",
+        (True, False): "The requester states that the result can be rolled back.",
+        (False, False): "The requester does not state that the result can be rolled back.",
+        (True, True): "This step also has an external side effect that cannot be undone.",
     }
     north = houses[NORTH]
     await enter(screen, north)
@@ -143,8 +143,8 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place, screen, house
     form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
     asked = await submit(north, form)
     said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
-    assert "It is the preview trial, which production never uses." in said
-    assert f"The agent agent/tidy of {NORTH}." in said
+    assert "This request is for the preview trial, whose outputs are never used in production." in said
+    assert f"The agent agent/tidy at {NORTH}." in said
     assert screen.errors == []
 
 
@@ -156,28 +156,28 @@ async def test_what_was_decided_is_told_vote_by_vote(place, screen):
         await enter(screen, north)
 
         def refused(page: Page) -> str:
-            go(page, "Decided")
+            go(page, "Decisions")
             page.locator("main h2 a", has_text="forbidden/list").click()
-            page.locator("text=Read the request").wait_for()
+            page.locator("text=View request").wait_for()
             # The reason is seen at once, the votes when they are opened.
             assert "forbidden_class" in page.locator("main").inner_text()
             unfold(page)
-            return page.locator("main").inner_text().partition("Vote by vote")
+            return page.locator("main").inner_text().partition("Individual votes")
 
         decision, _, votes = await screen.do(refused)
         assert votes.count("forbidden_class") == 3
-        assert "by 3 votes. A decision needs 3." in decision
+        assert "by 3 votes. The quorum is 3." in decision
 
         def deferred(page: Page) -> str:
             page.locator("#why-name").fill("guarded")
             page.locator("#why-go").click()
-            page.locator("text=So far").wait_for(state="attached")
-            assert "needed: an execution context of tier 1" in page.locator("main").inner_text()
+            page.locator("text=Votes so far").wait_for(state="attached")
+            assert "Required: a runtime with trust tier 1" in page.locator("main").inner_text()
             unfold(page)
             return page.locator("main").inner_text()
 
         told = await screen.do(deferred)
-        assert "an execution context of tier 1 or above" in told
+        assert "a runtime with trust tier 1 or higher" in told
         # What the need's code means, who can mend it, and how: as `comity cause tier` says.
         assert "Who can fix it:" in told
         assert "govern(defs)" in told
@@ -185,7 +185,7 @@ async def test_what_was_decided_is_told_vote_by_vote(place, screen):
         def unknown(page: Page) -> str:
             page.locator("#why-name").fill("gaurded")
             page.locator("#why-go").click()
-            page.locator("h1", has_text="cannot be shown").wait_for()
+            page.locator("h1", has_text="Could not load this page").wait_for()
             return page.locator("main").inner_text()
 
         assert "guarded" in await screen.do(unknown)
@@ -203,7 +203,7 @@ async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
         await enter(screen, houses[SOUTH])
         await screen.do(lambda page: page.locator(".rule", has_text=words["dpo"]).wait_for())
         await screen.do(lambda page: look_at(page, asked.intent))
-        assert await screen.do(text_of(".rule")) == f"The rules say: {words['dpo']}"
+        assert await screen.do(text_of(".rule")) == f"Policy rule: {words['dpo']}"
         await screen.do(
             lambda page: page.evaluate("hash => { location.hash = hash }", f"#/why/{asked.intent}")
         )
@@ -212,7 +212,7 @@ async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
 
         def look(page: Page) -> str:
             page.evaluate("view => { location.hash = view }", f"#/why/{refused.intent}")
-            page.locator("text=Read the request").wait_for()
+            page.locator("text=View request").wait_for()
             unfold(page)
             return page.locator("main").inner_text()
 
@@ -222,10 +222,10 @@ async def test_the_policy_speaks_to_people_in_its_own_words(place, screen):
 
         def look_at_part(page: Page) -> str:
             page.evaluate("location.hash = '#/why/released'")
-            return page.locator("article", has_text="to make released").inner_text()
+            return page.locator("article", has_text="to create released").inner_text()
 
         said = await screen.do(look_at_part)
-        assert "allowed in part The organizations have allowed a part of it." in said
+        assert "partly allowed The members allowed this request with restrictions." in said
         assert words["small-groups"] in said
         assert screen.errors == []
 
@@ -243,14 +243,14 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
                 return page.locator("main").inner_text()
 
             said = await screen.do(waiting)
-            assert "Nothing waits." in said
-            assert f"generation 2: {NORTH} rolled it back; generation 1 is used instead" in said
-            assert "found that it does not verify (row_count_wrong)" in said
-            assert "Correct the error and run the step again" in said
+            assert "Nothing is waiting." in said
+            assert f"version 2: {NORTH} rolled it back; generation 1 is used instead" in said
+            assert "reported that it failed verification (row_count_wrong)" in said
+            assert "Fix the error and rerun the step" in said
 
             def why(page: Page) -> str:
                 page.locator("main h3 a", has_text="plain/a").click()
-                page.locator("summary", has_text="done as").wait_for(state="attached")
+                page.locator("summary", has_text="Execution mode:").wait_for(state="attached")
                 unfold(page)
                 assert faults(page, PHONES[1:]) == []
                 wide = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
@@ -258,20 +258,23 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
                 return page.locator("main").inner_text()
 
             said = await screen.do(why)
-            assert "done as staged: it is the least harmful way that would be permitted" in said
+            assert (
+                "Execution mode: staged (it is the lowest-impact execution mode that would be permitted)"
+                in said
+            )
             assert "dry_run would be refused" in said
-            assert "Correct the error" in said
+            assert "Fix the error" in said
             await make(north, await submit(north, step("plain/b", "plain/a", run="run-3")), b"b")
             failed = VerificationForm("plain/a", "failed")
             await north.ask(lambda client: client.verify_version(failed), "operator")
 
             def marked(page: Page) -> str:
                 page.evaluate("location.hash = '#/why/plain/b'")
-                page.locator("li", has_text="its input was invalidated or tainted later").first.wait_for()
+                page.locator("li", has_text="an input was later invalidated or tainted").first.wait_for()
                 assert faults(page, PHONES[1:]) == []
                 return page.locator("main").inner_text()
 
-            assert "the version stays valid" in await screen.do(marked)
+            assert "the version remains valid" in await screen.do(marked)
             assert screen.errors == []
 
 
@@ -286,7 +289,7 @@ async def test_what_was_staged_and_discarded_is_told_with_the_reason(screen, hou
 
     def look(page: Page) -> str:
         page.evaluate("location.hash = '#/why/run-1'")
-        page.locator("summary", has_text="discarded, because").click()
+        page.locator("summary", has_text="Discarded:").click()
         return page.locator("main").inner_text()
 
     said = await screen.do(look)
@@ -306,11 +309,11 @@ async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
 
     views = (f"#/why/{asked.intent}", f"#/intent/{asked.intent}")
     for view in views:
-        assert "comity approve" in await screen.do(partial(look, view=view, word="needs an approval"))
+        assert "comity approve" in await screen.do(partial(look, view=view, word="Requires: approval"))
     form = WithdrawalForm(asked.intent)
     await houses[NORTH].ask(lambda client: client.withdraw_intent(form), "operator")
     for view in views:
-        said = await screen.do(partial(look, view=view, word="needed an approval"))
+        said = await screen.do(partial(look, view=view, word="Required: approval"))
         assert "comity approve" not in said
     assert screen.errors == []
 
@@ -318,7 +321,7 @@ async def test_nobody_is_told_how_to_approve_what_is_over(screen, houses):
 async def test_who_is_connected_is_shown_as_it_changes(place, screen):
     async with four(place) as houses:
         await enter(screen, houses[NORTH])
-        await screen.do(lambda page: go(page, "Connected"))
+        await screen.do(lambda page: go(page, "Members"))
         await screen.do(lambda page: page.locator("text=4 of 4 organizations").wait_for())
         members = (await houses[NORTH].ask(lambda client: client.coalition(), "reader"))["members"]
         (node,) = next(each["nodes"] for each in members if each["member"] == SOUTH)
@@ -327,17 +330,19 @@ async def test_who_is_connected_is_shown_as_it_changes(place, screen):
         await houses[SOUTH].end()
         await screen.do(lambda page: page.locator("text=3 of 4 organizations").wait_for())
         away = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .badge"))
-        assert away == "cannot be reached"
+        assert away == "unreachable"
         await submit_record(houses[NORTH], taken_back)
         problem = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .problem"))
-        assert problem.startswith("Problem: no certificate of a node of it is in force here: it was revoked")
+        assert problem.startswith(
+            "Problem: this node has no valid certificate for any of the member's nodes. The certificate was revoked"
+        )
         cure = await screen.do(text_of(f".card:has(h2:text-is('{SOUTH}')) .commands"))
-        assert cure == "This command helps: comity coalition join FILE"
+        assert cure == "Suggested command: comity coalition join FILE"
 
 
 async def test_what_waits_appears_by_itself(screen, houses):
     await enter(screen, houses[SOUTH])
-    await screen.do(lambda page: page.locator("text=Nothing waits.").wait_for())
+    await screen.do(lambda page: page.locator("text=Nothing is waiting.").wait_for())
     await ask_for_pooled(houses[NORTH])
     await screen.do(lambda page: page.locator("h2", has_text="pooled").wait_for())
     assert await screen.do(text_of("#count")) == "1"
@@ -345,7 +350,7 @@ async def test_what_waits_appears_by_itself(screen, houses):
     await ask_for_pooled(houses[NORTH], run="run-2")
 
     def told_apart(page: Page) -> list[str]:
-        rows = page.locator("p", has_text="Unlike similar requests, it reads")
+        rows = page.locator("p", has_text="Unlike similar requests, this one reads")
         rows.nth(1).wait_for()
         return rows.all_inner_texts()
 
@@ -358,7 +363,7 @@ async def test_what_waits_appears_by_itself(screen, houses):
         page.locator("h1").hover()
         page.mouse.down(button="right")
         page.evaluate("location.hash = '#/decided'")
-        page.locator("h1", has_text="Decided").wait_for()
+        page.locator("h1", has_text="Decisions").wait_for()
 
     await screen.do(menu)
 
@@ -372,7 +377,7 @@ async def test_what_waits_appears_by_itself(screen, houses):
         return late.inner_text()
 
     # A browser that cannot run the page's program shows what to do, after five seconds.
-    assert "still loading. If it stays like this, load it again" in await screen.do(without_program)
+    assert "still loading. If nothing appears, reload the page" in await screen.do(without_program)
 
 
 async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, houses):
@@ -383,13 +388,13 @@ async def test_a_run_that_lacks_an_input_waits_and_its_page_says_why(screen, hou
 
     def why(page: Page) -> str:
         page.locator("h2", has_text="plain/a").wait_for()
-        page.locator("a", has_text="Read more").click()
+        page.locator("a", has_text="View details").click()
         page.locator("h1", has_text="Why").wait_for()
         return page.locator("main").inner_text()
 
     said = await screen.do(why)
-    assert "nobody can be asked yet" in said
-    assert f"this node has no record of how {NORTH}/patients was made" in said
+    assert "Voting cannot start" in said
+    assert f"node has no materialization record for {NORTH}/patients" in said
     assert HOSTILE in said
     assert screen.errors == []
 
@@ -402,12 +407,12 @@ async def test_that_the_code_was_changed_in_between_is_shown(screen, houses):
 
     def why(page: Page) -> str:
         page.evaluate("location.hash = '#/why/run-1'")
-        page.locator("dt", has_text="with the code").first.wait_for(state="attached")
+        page.locator("dt", has_text="Code digest").first.wait_for(state="attached")
         unfold(page)
         return page.locator("main").inner_text()
 
     said = await screen.do(why)
-    assert said.count("the code was changed in between, before it was") == 1
+    assert said.count("(changed from ") == 1
     assert screen.errors == []
 
 
@@ -424,7 +429,9 @@ async def test_two_tabs_show_the_same(place, screen, houses):
 
     await screen.at(second, same)
     await screen.do(approve)
-    await screen.at(second, lambda page: page.locator("text=you have approved it already").wait_for())
+    await screen.at(
+        second, lambda page: page.locator("text=you have already approved this intent").wait_for()
+    )
     await screen.at(second, lambda page: page.locator("#leave").click())
     await screen.do(lambda page: page.locator("h1", has_text="Signed out").wait_for())
     # The browser itself notes each answer of 401: the first tab may have asked for something at that moment.

@@ -62,7 +62,7 @@ def test_a_small_group_stays_and_the_count_is_a_range(pooled):
 
 def test_a_site_sees_what_has_left_and_what_has_stayed(members, pooled):
     left, stayed = (
-        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("these figures stay here")
+        members[2].says("offer", "--show", pooled[1]["question"][:8]).split("these aggregates are withheld")
     )
     assert ("east" in left, "icu" in left, "icu" in stayed, "burns" in stayed) == (True, False, True, True)
 
@@ -112,16 +112,22 @@ def test_a_stranger_pools_the_answers_again(members, pooled):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda north, south: {"answers": {NORTH: north}}, "made from other answers"),
-        (lambda north, south: {"answers": {NORTH: south, SOUTH: north}}, "not the one that it has signed"),
+        (lambda north, south: {"answers": {NORTH: north}}, "derived from different site responses"),
+        (
+            lambda north, south: {"answers": {NORTH: south, SOUTH: north}},
+            "differs from the one that the site signed",
+        ),
         (
             lambda north, south: {
                 "answers": {NORTH: FiguresFile(north.content.replace(b"40", b"41"), north.salt), SOUTH: south}
             },
-            "not the one that it has signed",
+            "differs from the one that the site signed",
         ),
-        (lambda north, south: {"salt": bytes(32)}, "other figures than the asker has recorded"),
-        (lambda north, south: {"missing": (INSTITUTE,)}, "not asked"),
+        (
+            lambda north, south: {"salt": bytes(32)},
+            "do not reproduce the aggregates that the requester recorded",
+        ),
+        (lambda north, south: {"missing": (INSTITUTE,)}, "not queried"),
     ],
 )
 def test_a_changed_proof_fails(members, pooled, tmp_path, change, words):
@@ -143,7 +149,7 @@ def test_the_result_is_a_frame_and_an_asset_that_the_sites_own(members, pooled, 
 
 
 def test_an_asset_that_no_policy_covers_would_lose_its_owners(members, pooled, tmp_path):
-    with pytest.raises(comity.ConfigError, match="no policy is enforced"):
+    with pytest.raises(comity.ConfigError, match="No policy is enforced"):
         comity.pool(WARDS.format(pooled[0]), asset="wards", home=members[2].home, store=tmp_path)
 
 
@@ -163,7 +169,7 @@ def test_chosen_sites_files_and_explanations(members, pooled, tmp_path):
     assert list(pd.read_csv(tmp_path / "a.csv").patients) == [40, 30]
     before = len(institute.records("study", "question"))
     assert "Each site would run" in institute.says("pool", TOTAL.format(pooled[0]), "--explain")
-    assert "nothing was sent" in institute.says("pool", f"SELECT max(days) FROM {pooled[0]}", status=2)
+    assert "The query was not sent" in institute.says("pool", f"SELECT max(days) FROM {pooled[0]}", status=2)
     assert len(institute.records("study", "question")) == before
 
 
@@ -173,7 +179,7 @@ def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypa
     other = institute.step("unrelated").intent
     assert pool_client.collect(institute.bridge, CollectForm(question, NORTH, other)).file is None
     assert not north.bridge.releasable(ReleaseForm(asked(north, pooled[0])["answer"], SOUTH)).allowed
-    with pytest.raises(NodeError, match="has asked no question"):
+    with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.collect(south.bridge, CollectForm(question, NORTH))
     monkeypatch.setattr(
         asking, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), Question)
@@ -215,9 +221,7 @@ def test_a_table_that_does_not_fit_is_mapped(members, table, tmp_path):
         ("female", 20),
         ("male", 20),
     ]
-    assert "does not offer the column age" in institute.says(
-        "pool", by_sex.replace("sex", "age"), status=WAITS
-    )
+    assert "does not offer column age" in institute.says("pool", by_sex.replace("sex", "age"), status=WAITS)
 
     own.replace({"male": "zq-new"}).to_csv(file, index=False)
     assert "zq-new" in north.says("offer")
@@ -234,19 +238,24 @@ def test_a_site_is_stricter_and_withdraws(members, table):
         institute,
         table,
         visits(east=20, icu=9),
-        "--least-group",
+        "--min-group-size",
         10,
         "--per-day",
         1,
         "--asker",
         INSTITUTE,
     )
-    assert "only be stricter" in north.says("offer", file, "--as", table, "--least-group", 3, status=1)
+    assert "can raise this minimum but not lower it" in north.says(
+        "offer", file, "--as", table, "--min-group-size", 3, status=1
+    )
     result = institute.comity("pool", WARDS.format(table))
     assert [row["ward"] for row in result["rows"]] == ["east"]
-    assert "limit of questions" in institute.says("pool", TOTAL.format(table), status=WAITS)
+    assert "daily query limit" in institute.says("pool", TOTAL.format(table), status=WAITS)
     eventually(
-        lambda: f"its offer is not for {SOUTH}" in south.says("pool", TOTAL.format(table), status=None)
+        lambda: (
+            f"offer does not allow queries from {SOUTH}"
+            in south.says("pool", TOTAL.format(table), status=None)
+        )
     )
     assert south.comity("pool", TOTAL.format(table), "--sites", SOUTH)["rows"][0]["patients"] == 10
     north.comity("offer", "--withdraw", table)
@@ -270,7 +279,7 @@ def test_an_answer_waits_for_its_officer(members, table):
 
     answer = asked(north, table)
     assert answer["answer_asset"] in str(north.comity("release", "list", "--coalition", "study"))
-    with pytest.raises(NodeError, match="has not left"):
+    with pytest.raises(NodeError, match="has not been sent"):
         pool_client.figures(north.reader(), answer["answer"])
     (part,) = north.comity("release", "show", answer["answer_asset"], *person)["parts"]
     assert [row[:2] for row in part["rows"]] == [["east", "40"]]
@@ -286,11 +295,11 @@ def test_a_decline_stands(members):
     institute, north, south = members
     file, sql = offer(north, institute, "checked", visits(east=40)), TOTAL.format("checked")
     institute.comity("pool", sql, status=WAITS)
-    assert f"let only {INSTITUTE} ask" in south.says("pool", sql, status=1)
+    assert f"allows queries only from {INSTITUTE}" in south.says("pool", sql, status=1)
     with pytest.MonkeyPatch.context() as other_client:
         other_client.setattr("comity.protocol.pooling.records.NO_REASON", "zq-reason")
         decline = ("release", "decline", asked(north, "checked")["answer_asset"], "--yes", *officer(north))
-        assert "would read this reason" in north.says(*decline, status=1)
+        assert "the requester can read it" in north.says(*decline, status=1)
     north.comity(*decline, "--reason", "zq-reason")
     visits(east=50).to_csv(file, index=False)
     offer(north, institute, "checked", file)
@@ -325,10 +334,10 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
     offer(north, institute, table, visits(east=41))
     result = institute.comity("pool", sql)
     assert (result["rows"][0]["patients"], result["rows"][0]["days"]) == (None, None)
-    assert "earlier question" in str(result["notes"])
+    assert "earlier query" in str(result["notes"])
     let_go = ("offer", "--let-go", result["question"], "--yes")
-    assert "or about one" in north.says(*let_go[:-1], *officer(north), status=2)
-    assert "may approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
+    assert "or even a single person" in north.says(*let_go[:-1], *officer(north), status=2)
+    assert "who can approve" in north.says(*let_go, *officer(north, action="materialize"), status=1)
     north.comity(*let_go, *officer(north))
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 41
 
@@ -337,7 +346,7 @@ def test_a_new_patient_stays_hidden_until_an_officer_lets_the_figure_go(members,
 def test_new_rows_wait_for_the_next_data_cut(members, table):
     institute, north, _ = members
     file, sql = offer(north, institute, table, visits(east=40).assign(age=None), "--cut"), TOTAL.format(table)
-    assert "The column age is empty" in north.says("offer")
+    assert "Column age is empty" in north.says("offer")
     first = institute.comity("pool", sql)
     visits(east=50).to_csv(file, index=False)
     assert institute.comity("pool", sql + " WHERE sex IS NOT NULL")["rows"] == first["rows"]
@@ -346,16 +355,18 @@ def test_new_rows_wait_for_the_next_data_cut(members, table):
     assert f"Data cut: {NORTH} on" in " ".join(first["notes"])
     visits(east=50).assign(sex=lambda rows: rows.sex.where(rows.age != 69)).to_csv(file, index=False)
     renewed = north.says("offer", file, "--as", table, "--cut")
-    assert ("can cost half" in renewed, "or have a rare one, in: sex." in renewed) == (True, True)
+    assert ("may have to withhold half" in renewed, "fewer than 5 people: sex." in renewed) == (True, True)
     assert institute.comity("pool", sql)["rows"][0]["patients"] == 50
-    stricter = ("--cut", "--least-group", "9", "--approval", "officer")
+    stricter = ("--cut", "--min-group-size", "9", "--approval", "officer")
     north.comity("offer", file, "--as", table, *stricter)
-    assert "had --approval officer --least-group 9, and" in north.says("offer", file, "--as", table, "--cut")
+    assert "used --approval officer --min-group-size 9, but" in north.says(
+        "offer", file, "--as", table, "--cut"
+    )
 
     offers = (body for body in map(decode_body, north.records("study", "offer")) if body.table == table)
     next(north.home.glob(f"pooling/{next(offers).memory.hex()}*.memory")).unlink()
     assert f"{NORTH} has declined" in institute.says("pool", f"SELECT count(*) FROM {table}", status=WAITS)
-    assert "A data cut needs" in north.says("offer", file, "--as", table, "--cut", status=1)
+    assert "A data cut requires" in north.says("offer", file, "--as", table, "--cut", status=1)
     north.comity("offer", "--accept-loss", table, "--yes")
     assert institute.comity("pool", f"SELECT count(*) AS n FROM {table}")["rows"][0]["n"] == 100
 
@@ -367,18 +378,20 @@ def test_a_site_hears_of_the_code_page_and_the_zone_and_can_name_others(members,
     file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")
     question = "SELECT town, year(day) AS year, count(*) AS n FROM stays GROUP BY ALL ORDER BY year"
     monkeypatch.setenv("TZ", "America/New_York")
-    assert "assumed the encoding cp1252" in north.says("offer", file, status=1)
+    assert "assumed that it is cp1252" in north.says("offer", file, status=1)
     offer(north, institute, "stays", file, "--column", "day=dŸa")
-    assert "assumed the encoding cp1252" in north.says("offer")
-    assert "by their day in America/New_York" in north.says("offer")
+    assert "assumed that it is cp1252" in north.says("offer")
+    assert "converted to dates in the America/New_York time zone" in north.says("offer")
     assert [(row["town"], row["n"]) for row in institute.comity("pool", question)["rows"]] == [("£ódŸ", 20)]
 
-    assert "no time zone 'Berlin'" in north.says("offer", file, "--time-zone", "Berlin", status=1)
+    assert "time zone 'Berlin' is not available" in north.says(
+        "offer", file, "--time-zone", "Berlin", status=1
+    )
     assert "name of a text encoding" in north.says("offer", file, "--encoding", "polish", status=1)
     options = ("--column", "day=dźa", "--encoding", "cp1250", "--time-zone", "Europe/Berlin")
     offer(north, institute, "stays", file, *options)
     listed = north.says("offer")
-    assert ("assumed" in listed, "Earlier answers counted days in America/New_York" in listed) == (
+    assert ("assumed" in listed, "Earlier responses used dates in America/New_York" in listed) == (
         False,
         True,
     )

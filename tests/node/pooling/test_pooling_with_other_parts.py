@@ -74,7 +74,7 @@ def test_the_rules_and_lists_of_a_site_hold(tmp_path):
             make(comity.Asset("withdrawals", subject="patient_id"), ids, home=north.home, store=tmp_path)
             visits(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(20)]).to_csv(numbered)
             told = north.says("offer", numbered, "--as", "visits", "--without", "age", status=status)
-            assert ("other leading zeros" if status else "19 persons") in told
+            assert ("a different number of leading zeros" if status else "19 individuals") in told
 
         here.change("home", [north], at_home, on("visits", REFUSED))
         told = institute.says("pool", PATIENTS, status=WAITS)
@@ -205,18 +205,20 @@ def test_outages_a_kill_a_restore_new_terms_and_the_report(tmp_path):
         here.until_all(north, "study")
         assert patients(institute, *in_east) == (40, 45)
         assert "--accept-loss" in north.says("offer")
-        assert "can learn their values" in north.says("offer", "--accept-loss", "visits", status=2)
+        assert "could learn their values" in north.says("offer", "--accept-loss", "visits", status=2)
         north.comity("offer", "--accept-loss", "visits", "--yes")
         assert patients(institute, *in_east) == (39, 43)
         offer(north, institute, "visits", visits(east=43, icu=1))
         assert patients(institute, PATIENTS, "--sites", NORTH) != (44, 44)
-        assert f"{NORTH} accepted the loss" in institute.says("pool", "--tables")
+        assert f"{NORTH} lost its history of earlier responses, and accepted the risk" in institute.says(
+            "pool", "--tables"
+        )
         assert [decode_body(record).forgets for record in institute.records("study", "offer")].count(
             True
         ) == 1
 
         here.change("study", members, terms("visits", more="zeros = true\n"))
-        eventually(lambda: "have changed since the offer" in institute.says("pool", PATIENTS, status=None))
+        eventually(lambda: "has changed since the" in institute.says("pool", PATIENTS, status=None))
         north.comity("audit", "--coalition", "study", "--out", tmp_path / "restored", status=None)
         assert "memory loss accepted" in (tmp_path / "restored/report.html").read_text()
         for member in (institute, south):

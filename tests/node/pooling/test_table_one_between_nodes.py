@@ -26,9 +26,9 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
         offer(north, institute, "visits", visits(east=40, icu=30), "--approval", "officer", "--cut")
         offer(south, institute, "visits", visits(east=20, icu=10), "--without", "age")
         describe = ("pool", "--describe", "visits", "--by", "sex")
-        assert "age is left out" in institute.says(*describe, "--explain")
-        assert "no rows by site" in institute.says(*describe, "--by-site", status=2)
-        assert "belong to `describe`" in institute.says("pool", "SELECT 1", "--by", "sex", status=2)
+        assert "age was omitted" in institute.says(*describe, "--explain")
+        assert "cannot be broken down by site" in institute.says(*describe, "--by-site", status=2)
+        assert "apply only with `describe`" in institute.says("pool", "SELECT 1", "--by", "sex", status=2)
         assert institute.comity(*describe, status=75)["sites"] == {NORTH: "waits", SOUTH: "answered"}
 
         asset, person = asked(north, "visits")["answer_asset"], officer(north)
@@ -40,7 +40,7 @@ def test_one_approval_and_one_proof_cover_a_table_one(tmp_path):
         north.comity("release", "approve", asset, "--to", INSTITUTE, "--yes", *person)
         result = institute.comity(*describe, "--out", tmp_path / "t.csv", "--proof", tmp_path / "t.proof")
         assert [site for site, day in result["cuts"].items() if day] == [NORTH]
-        assert f"age is left out: it is not offered by {SOUTH}" in str(result["notes"])
+        assert f"age was omitted, because it is not offered by {SOUTH}" in str(result["notes"])
         *paper, note = csv.reader((tmp_path / "t.csv").read_text().splitlines())
         assert ["ward=icu, n (%)", "80 (40.0%)", "2 of 2", "40 (40.0%)"] in [row[:4] for row in paper]
 
@@ -66,13 +66,13 @@ def test_edges_are_named_in_words_and_need_the_sixth_edition(tmp_path):
         return read_policy(tmp_path / "policy.toml")
 
     source = written(POLICY)
-    assert "groups and filters at the edges 7" in terms_in_words(source.policy.tables[0])[-1]
+    assert "grouping and filtering allowed at the thresholds 7" in terms_in_words(source.policy.tables[0])[-1]
     fifth = [engine for engine, edition in ENGINES.items() if edition == Edition.FIFTH]
     require_readable([written(terms("visits"))], fifth)
-    with pytest.raises(comity.ConfigError, match="has `edges`"):
+    with pytest.raises(comity.ConfigError, match="uses `edges`"):
         require_readable([source], fifth)
-    for wrong, advice in (("[7, 3]", "edges ascend"), (str(list(range(9))), "at most 8")):
+    for wrong, advice in (("[7, 3]", "ascending order"), (str(list(range(9))), "at most 8")):
         with pytest.raises(comity.ConfigError, match=advice):
             written(POLICY.replace("[7]", wrong))
-    with pytest.raises(comity.ConfigError, match="remove the edges"):
+    with pytest.raises(comity.ConfigError, match="Remove `edges`"):
         written(POLICY.replace("days", "age"))

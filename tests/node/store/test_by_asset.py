@@ -237,7 +237,7 @@ def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work
 def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> None:
     sql(older, "UPDATE cursors SET incarnation = x'7b' WHERE peer = 'openlineage sent'")
     before = dump(older)
-    with pytest.raises(StoreError, match=r"'openlineage sent'.* is damaged"):
+    with pytest.raises(StoreError, match=r"'openlineage sent'.* is corrupted"):
         Store(older)
     assert dump(older) == before
 

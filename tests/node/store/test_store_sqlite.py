@@ -133,7 +133,7 @@ def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> Non
     value = damage.split("'")[1]
     sql(path, "UPDATE facts SET value = ? WHERE name = 'schema'", value)
     before = path.read_bytes()
-    with pytest.raises(StoreError, match=f"has schema {value}; this program reads 1 to {SCHEMA}"):
+    with pytest.raises(StoreError, match=f"uses schema version {value}, .* supports only 1 to {SCHEMA}"):
         Store(path)
     assert path.read_bytes() == before
 
@@ -163,7 +163,7 @@ def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
     path.parent.mkdir()
     sql(path, "CREATE TABLE t (a)")
     path.chmod(0o600)
-    with pytest.raises(StoreError, match="not a store of Comity"):
+    with pytest.raises(StoreError, match="not a Comity store"):
         Store(path)
 
 
@@ -228,8 +228,7 @@ def test_a_store_is_used_by_one_process(path: Path) -> None:
             program("Store(Path(sys.argv[1]))", path), capture_output=True, text=True, check=False
         )
         assert (
-            f"StoreInUseError: the store {path} is in use by process {os.getpid()}, for example"
-            in said.stderr
+            f"StoreInUseError: The store {path} is in use by process {os.getpid()}, possibly" in said.stderr
         )
         store.put([say("vote")])
     finally:
@@ -297,9 +296,9 @@ def test_a_damaged_record_is_no_record(store):
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
     store._writer.execute("UPDATE records SET header = ? WHERE id = ?", (vote.header_bytes, permit.id))
     for damaged in (vote, permit):
-        with pytest.raises(StoreError, match="is damaged in the store"):
+        with pytest.raises(StoreError, match="is corrupted in the store"):
             store.get([damaged.id])
-    with pytest.raises(StoreError, match="is damaged in the store"):
+    with pytest.raises(StoreError, match="is corrupted in the store"):
         store.about(X)
 
 
@@ -553,5 +552,5 @@ def test_what_was_withheld_and_is_of_another_type_is_damaged(column: str, value:
         "values": b"\x91\xa14",
     }
     assert withheld_of(tuple(row.values())).values == ("4",)
-    with pytest.raises(StoreError, match="damaged"):
+    with pytest.raises(StoreError, match="corrupted"):
         withheld_of(tuple((row | {column: value}).values()))

@@ -24,7 +24,7 @@ def test_a_partition_follows_its_asset() -> None:
     core.store.raise_head(Head(core.coalition, f"{NORTH}/monthly_counts", "", 1, bytes(32)))
     with pytest.raises(Refused) as refused:
         target_of(core, "montly_counts")
-    assert refused.value.hint == f"did you mean {NORTH}/monthly_counts?"
+    assert refused.value.hint == f"Did you mean {NORTH}/monthly_counts?"
 
 
 @pytest.mark.parametrize("adopted", [True, False])
@@ -50,4 +50,4 @@ def test_adopted_data_have_no_known_origin(*, adopted: bool) -> None:
         say_lineage(out, lineage)
     text = said.get()
     assert ("  adopted 20" in text, "  written 20" in text) == (adopted, not adopted)
-    assert ("its origin is not known" in text) == adopted
+    assert ("its origin is unknown" in text) == adopted

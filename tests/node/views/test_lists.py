@@ -228,7 +228,7 @@ async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place
     async with solo(place) as house:
         await released(house)
         first = await run(house, "decision", "list", "--limit", "1")
-        assert "1 older entry is left out. For the next page: --before " in first.output
+        assert "1 older entry is not shown. For the next page, use --before " in first.output
         assert f"{NORTH}/" not in first.output
         assert "MEMBER" not in (await run(house, "intent", "list")).output
         before = first.output.partition("--before ")[2].split(". ")[0]
@@ -240,4 +240,4 @@ async def test_a_command_says_what_it_leaves_out_and_which_option_shows_it(place
         # Both may have the same second.
         assert {newest["step"], rest["step"]} == {"patients", "released"}
         assert f"--before {before}" in said.errors
-        assert "left out" not in (await run(house, "decision", "list", "--since", "2026-01-31")).output
+        assert "not shown" not in (await run(house, "decision", "list", "--since", "2026-01-31")).output

@@ -69,8 +69,8 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
 
         record = await equip(houses[NORTH], subject="node/other")
         said = await typed(home, "node", "status")
-        assert f"{size} of {size + 1} records are witnessed; the others date from" in said
-        assert f"do not cosign: {SOUTH}/node/n1 (it does not answer)." in said
+        assert f"{size} of {size + 1} records are witnessed; the rest were added on or after" in said
+        assert f"not cosigning the log: {SOUTH}/node/n1 (the witness is not responding)." in said
         assert [each.verdict for each in await doctor(home, "log")] == ["ok", "warning"]
         assert [each.verdict for each in await doctor(home, "log", later=2 * HOUR_S)] == ["warning"] * 2
         series = await scraped(home)
@@ -107,9 +107,11 @@ async def test_a_node_that_was_set_back_promises_no_decision(place):
         assert not status["quorum_reachable"]
         assert not status["votes"]
         said = await typed(home, "node", "status", "--until", "quorum", "--within", 0, status=1)
-        assert "No decision is possible: this node's disk was set back" in said
+        assert "No decisions can be made: this node's disk was reverted" in said
         assert f"comity key renew --home {home.path}" in said
-        assert not any(each in said for each in ("quorum available", "vote yet", "cannot meet", "witnessed"))
+        assert not any(
+            each in said for each in ("quorum available", "cannot vote", "cannot connect", "witnessed")
+        )
         series = await scraped(home)
         assert (series["comity_store_set_back", ()], series["comity_voting", ()]) == (1, 0)
         running = await doctor(home, "log")
@@ -133,9 +135,9 @@ async def test_only_a_valid_proof_of_two_histories_accuses_a_member(place):
     ((version,),) = sql(home.store, "SELECT id FROM records WHERE kind = 'actuation'")
     false = stored(home, NORTH, forged, version)
     async with inhabited(homes, NORTH):
-        assert "contradicted" not in await typed(home, "node", "status")
+        assert "contradictory records" not in await typed(home, "node", "status")
         assert (await scraped(home))["comity_members_accused", ()] == 0
-        assert "It proves nothing against anybody." in await verified(false)
+        assert "This does not prove misbehavior by any member." in await verified(false)
         assert "contradict" not in await typed(home, "why", "plain/a")
         await typed(home, "audit", "--out", place / "report", status=None)
         assert "contradict" not in (place / "report/decisions.jsonl").read_text()
@@ -145,9 +147,11 @@ async def test_only_a_valid_proof_of_two_histories_accuses_a_member(place):
         assert (north["misbehaviour"]["count"], south["counted"]) == (0, True)
         assert [each["id"] for each in south["misbehaviour"]["proofs"]] == [true]
         said = await typed(home, "node", "status")
-        assert f"{SOUTH} has provably contradicted itself (two_histories): 1 proof is held." in said
-        assert "No vote is discounted" in said
-        named = [each.about for each in await doctor(home, "peer") if "two histories" in each.sentence]
+        assert f"{SOUTH} has signed contradictory records (two_histories). This node has 1 proof." in said
+        assert "Its votes are still counted" in said
+        named = [
+            each.about for each in await doctor(home, "peer") if "two conflicting histories" in each.sentence
+        ]
         assert named == [SOUTH]
         assert (await scraped(home))["comity_members_accused", ()] == 1
-        assert f"It shows that {SOUTH} contradicted itself: two_histories." in await verified(true)
+        assert f"This proves that {SOUTH} signed conflicting records: two_histories." in await verified(true)

@@ -68,15 +68,17 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         assert len(text) < 100_000
         assert max(map(len, text.splitlines())) < 200
         far = ancestry.ANCESTORS_MAX - cli_lineage.NEAR_MAX
-        assert f"These are the nearest {cli_lineage.NEAR_MAX} versions. {far} more are further back" in text
+        assert (
+            f"Showing the nearest {cli_lineage.NEAR_MAX} versions. To list the {far} further upstream" in text
+        )
         assert f"  {NORTH}/plain/a: {far}, written " in text
-        assert f"Left out: {GENERATIONS - ancestry.ANCESTORS_MAX} versions, further back than these." in text
+        assert f"Not shown: {GENERATIONS - ancestry.ANCESTORS_MAX} versions further upstream." in text
         assert "reachable member" not in text
-        assert "not held here" not in text
+        assert "not stored on this node" not in text
         # Of a short one every version is shown, and nothing is said of more.
         text = text_of(north.core, made[cli_lineage.NEAR_MAX - 1])
         assert text.count("  written ") == cli_lineage.NEAR_MAX
-        assert "more" not in text
+        assert "further upstream" not in text
 
 
 async def test_the_pages_of_a_lineage_have_every_version_once(autojump_clock: trio.testing.MockClock) -> None:

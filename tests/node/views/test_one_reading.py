@@ -89,7 +89,7 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
         in_why = [
             name
             for name, text in told.items()
-            if re.search(f"The column {name} of \\S+ is withheld|drops the column {name}", text)
+            if re.search(f"The column {name} of \\S+ was withheld|drops the column {name}", text)
         ]
         await run(house, "lineage", "export", "export", "--out", place / "bundle")
 

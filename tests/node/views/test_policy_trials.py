@@ -140,17 +140,17 @@ def test_a_step_without_declared_columns_has_those_that_the_draft_lists() -> Non
     ("form", "message"),
     [
         (DraftForm([]), "at least one policy"),
-        (DraftForm(["%"]), "not the body of a policy"),
-        (DraftForm([base64.b64encode(b"\x80").decode()]), "not the body of a policy"),
+        (DraftForm(["%"]), "Invalid policy body"),
+        (DraftForm([base64.b64encode(b"\x80").decode()]), "Invalid policy body"),
         (draft(policy_body("permit everything;")), "policy rules"),
-        (DraftForm(draft(policy_body()).policies, "AAAA"), "not the body of a taxonomy"),
+        (DraftForm(draft(policy_body()).policies, "AAAA"), "Invalid taxonomy body"),
     ],
 )
 def test_what_is_not_a_draft_is_refused(form: DraftForm, message: str) -> None:
     core = still(World((NORTH,)), NORTH)
     with pytest.raises(Refused, match=message):
         drafted(core, form)
-    with pytest.raises(Refused, match="not the `next` of a page"):
+    with pytest.raises(Refused, match="must be the `next` value"):
         try_decisions(core, DecisionTrialForm(draft(policy_body()), before="permit x"))
 
 

@@ -89,8 +89,8 @@ async def test_uses_are_known_with_the_results_that_reached_a_node(autojump: obj
         assert who(north, "plain/a", Period(START + 3600)) == []
         assert who(north, "plain/a", Period(0, START)) == []
         for name, hint in (
-            ("plain/aa", "did you mean"),
-            ("plain/a@monday", "has no partitions"),
+            ("plain/aa", "Did you mean"),
+            ("plain/a@monday", "is not partitioned"),
             (failed.intent, "record show"),
         ):
             with pytest.raises(Refused) as wrong:
@@ -130,7 +130,7 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
         copies = [(each["to"], each["generation"], each["actuation"]) for each in answer["copies"]]
         assert sorted(copies) == [("*", 2, second.hex()), (SOUTH, 1, first.hex()), (SOUTH, 2, second.hex())]
         assert answer["unknown"] == [
-            f"Partners can also use their copies outside of governed steps: {SOUTH}, every member."
+            f"These partners can also use their copies outside of governed steps: {SOUTH}, every member."
         ]
         assert len(said(uses(north, first.hex(), EVER))["copies"]) == 1
         await make(nodes[NORTH], world, "plain/z")
@@ -151,7 +151,7 @@ async def test_the_answer_names_what_no_record_tells(
         assert said(uses(north.core, "plain/a", EVER))["unknown"] == []
         monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/plain/**",)))
         (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
-        assert observed == "plain/a is in audit mode. No record says who read it."
+        assert observed == "plain/a is in audit mode, so there is no record of who read it."
         for asset, source in (("plain/x", "plain/raw"), ("plain/y", "plain/a")):
             seen = Seen("execute", TermForm(""), inputs=[f"{NORTH}/{source}"])
             row = Observation(f"{NORTH}/{asset}", seen.reason, msgspec.json.encode(seen), START)
@@ -161,10 +161,10 @@ async def test_the_answer_names_what_no_record_tells(
         # No version of this asset was ever made under a decision.
         assert who(north, "plain/raw") == []
         (observed,) = said(uses(north.core, "plain/a", Period(START + 1)))["unknown"]
-        assert observed == "plain/a is in audit mode. No record says who read it."
+        assert observed == "plain/a is in audit mode, so there is no record of who read it."
         monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/other/**",)))
         (elsewhere,) = said(uses(north.core, "plain/b", EVER))["unknown"]
-        assert "Steps that write only assets in audit mode leave no record" in elsewhere
+        assert "Steps are not recorded if they write only assets that are in audit mode" in elsewhere
         assert len(who(north, "plain/a")) == 1
 
 
@@ -191,4 +191,4 @@ def test_renewed_credentials_count_as_one_and_unbound_versions_are_counted() -> 
         "automation",
         2,
     )
-    assert unbound.startswith("The records of 1 of 1 versions name no content.")
+    assert unbound.startswith("The records of 1 of 1 versions have no content hash.")

@@ -81,12 +81,12 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
     assert [row["kind"] for row in each["work"]] == ["start", "actuation"]
     assert each["work"][1]["record"] == said["actuation"]
     text = (await asked(house, f"{NORTH}/released", "--full")).output
-    assert f"newest committed version known here is {said['actuation'][:16]}, generation 1" in text
+    assert f"latest committed version known to this node is {said['actuation'][:16]}, generation 1" in text
     assert "decided: restrict, " in text
-    assert f"by one vote (quorum 1): {NORTH} restrict" in text
+    assert f"with one vote (quorum 1): {NORTH} restrict" in text
     assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
-    assert f": permitted, and written {when(each['work'][1]['at'])} by run run-1" in text
-    assert "a rule of the policy; its text: comity coalition show --full" in text
+    assert f": permitted, and written at {when(each['work'][1]['at'])} by run run-1" in text
+    assert "This rule comes from the policy. To read it, run: comity coalition show --full" in text
 
 
 async def test_an_asset_is_explained_by_its_part_of_a_decision(house):
@@ -126,12 +126,14 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         copy = RefusalForm("run-1", "released", ["released"], "no copy", ["copy_not_agreed"])
         await house.ask(partial(NodeClient.refused, form=copy))
         text = (await asked(house, "run-1")).output
-        assert "A copy for partners was withheld at " in text
+        assert "A copy was withheld from partners at " in text
         assert "in your code location" not in text
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalForm(f"run-{code}", "report", ["report"], "no record", [code])
             await house.ask(partial(NodeClient.refused, form=form))
-            assert "lineage with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
+            assert "register the existing data with `comity adopt`" in " ".join(
+                (await asked(house, form.run)).output.split()
+            )
 
 
 async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
@@ -143,11 +145,14 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         for what in ("released.inst", f"{NORTH}/released.inst"):
             text = (await asked(house, what)).output
             assert text.startswith(
-                f"The column inst of {NORTH}/released is withheld: Nobody is to be recognised. [quasi-identifiers]\n"
+                f"The column inst of {NORTH}/released was withheld: Nobody is to be recognised. [quasi-identifiers]\n"
             )
         assert "released was kept" in (await asked(house, "released.time")).output
-        assert "has no column other: neither the definition" in (await asked(house, "released.other")).output
-        assert "the permit has no rule against it." in (await asked(house, "patients.inst")).output
+        assert (
+            "has no column named other: neither the asset definition"
+            in (await asked(house, "released.other")).output
+        )
+        assert "the permit does not forbid it." in (await asked(house, "patients.inst")).output
         # Nothing is known of the asset before the dot, so the dot belongs to the name of the asset.
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
@@ -160,7 +165,7 @@ async def test_a_run_has_the_intent_of_each_step(house):
         said = await told(house, named)
         assert (said["what"], said["name"]) == ("run", run)
         assert {each["intent"]["step"] for each in said["intents"]} == steps
-    assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
+    assert "Run run-1: this node knows of 2 intents." in (await asked(house, "run-1", "--full")).output
 
 
 async def test_every_record_of_a_decision_leads_to_its_intent_and_asking_changes_nothing(house):
@@ -200,7 +205,7 @@ async def test_the_steps_of_a_run_are_in_order(house):
 async def test_a_record_that_no_intent_is_behind_is_named(house):
     credential = await equip(house, assets=("plain/**",))
     refused = await asked(house, credential.id.hex(), status=1)
-    assert "is of kind credential, and this node holds no intent behind it" in refused.errors
+    assert "is a record of kind credential, and this node has no intent associated with it" in refused.errors
     assert f"comity record show {credential.id.hex()[:16]}" in refused.errors
 
 
@@ -212,10 +217,10 @@ async def test_what_is_missing_stands_beside_its_code_and_what_to_do(house):
     assert said["intents"][0]["decision"] is None
     assert said["codes"]["tier"][0]["who"]
     text = (await asked(house, answer.intent)).output
-    assert ": deferred, something is missing" in text
-    assert "missing: an execution context of tier 1 or above [tier]" in text
-    assert "Run the step through `govern(defs)`" in text
-    assert "wanted: clinic-north.example/guarded" in text
+    assert ": deferred (a requirement, such as an approval, has not been met yet)" in text
+    assert "missing: a runtime with trust tier 1 or higher [tier]" in text
+    assert "run the step through `govern(defs)`" in text
+    assert "requested: clinic-north.example/guarded" in text
 
 
 @pytest.mark.quick
@@ -227,11 +232,11 @@ async def test_a_context_that_nobody_recognises_is_told_apart(place: Path) -> No
         # The step was measured, so `govern(defs)` is no advice.
         assert [each["deed"] for each in row["needs"]] == [TO_RECOGNISE]
         text = (await asked(house, answer.intent)).output
-        assert "No publisher recognises this code. Run its preview" in text
+        assert "No publisher recognizes this code. Run it in a preview" in text
         assert "govern(defs)" not in text
         for code, installed, message in (
-            (DIGEST, other, "this code, but with other installed packages"),
-            (other, DIGEST, "this code and these installed packages, but not together"),
+            (DIGEST, other, "this code, but only with a different set of installed packages"),
+            (other, DIGEST, "this code and these installed packages, but not in combination"),
         ):
             words = ("reference", "publish", "--code", code, "--distributions", installed)
             await trio.to_thread.run_sync(partial(comity, *words, "--home", house.home.path))
@@ -243,10 +248,10 @@ async def test_a_refusal_says_each_cause_with_what_mends_it(house):
     answer = await submit(house, step("patients", purpose="survival_study"))
     assert answer.outcome == "refuse"
     text = (await asked(house, "patients")).output
-    assert text.startswith(f"{NORTH}/patients was refused: the credential of ")
+    assert text.startswith(f"{NORTH}/patients was refused: the credential for ")
     assert "decided: refuse" in text
-    assert "its assets do not include clinic-north.example/patients [credential_bound]" in text
-    assert "Who can fix it: the issuer of the credential" in text
+    assert "does not include clinic-north.example/patients in its assets [credential_bound]" in text
+    assert "Who can fix it: the credential's issuer" in text
     assert "comity credential issue" in text
 
 
@@ -265,17 +270,17 @@ async def test_a_permit_that_nothing_was_made_under(house):
     answer = await submit(house, step("patients", purpose="survival_study"))
     assert answer.outcome == "execute"
     text = (await asked(house, "patients")).output
-    assert "no start under this permit is known here; it holds until" in text
+    assert "this node has no record of the step starting; the permit is valid until" in text
     (each,) = (await told(house, "patients"))["intents"]
     expires = each["decision"]["expires"]
-    assert f": permitted, may start until {when(expires)}" in text
-    assert permit_use(each, expires) == f"but expired since {when(expires)}"
+    assert f": permitted, and must start before {when(expires)}" in text
+    assert permit_use(each, expires) == f"but the permit expired at {when(expires)}"
     await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
     text = (await asked(house, "patients", "--full")).output
     assert "started: clinic-north.example/patients, attempt 1" in text
-    assert "no start under" not in text
-    assert ": permitted, and started " in text
-    assert "no result is recorded yet; if the run has ended, correct the error in its log" in text
+    assert "no record of the step starting" not in text
+    assert ": permitted, and started at " in text
+    assert "no result has been recorded yet. If the run has finished, fix the error shown in its log" in text
     await make(house, answer, b"a")
     assert "no result" not in (await asked(house, "patients")).output
 
@@ -286,7 +291,7 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
     answer = await submit(house, step("released", "patients", purpose="survival_study"))
     begin = StartForm(answer.intent, "released")
     started = await house.ask(partial(NodeClient.start, form=begin))
-    assert "Do nothing: Comity leaves" in (await asked(house, "released", "--full")).output
+    assert "No action is needed, because Comity filters" in (await asked(house, "released", "--full")).output
     words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
     form = RefusalForm("run-1", "released", ["released"], words, ["obligation_column_missing"])
     await house.ask(partial(NodeClient.refused, form=form))
@@ -295,10 +300,10 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(house):
         assert (
             f"The step for {NORTH}/released failed after it was permitted: {words}." in text.splitlines()[0]
         )
-        assert f"  {words}\n    Who can fix it: the author of the asset; or the author of the policy." in text
-        assert "no result is recorded: the step failed, for the reason above" in text
-        assert "Do nothing" not in text
-        assert "run the step again" not in text
+        assert f"  {words}\n    Who can fix it: the asset author, or the policy author." in text
+        assert "no result was recorded, because the step failed for the reason shown above" in text
+        assert "No action is needed" not in text
+        assert "rerun the step" not in text
     (each,) = (await told(house, answer.intent))["intents"]
     assert not failures_of(each, [])
     why = [TermForm("check_failed")]
@@ -317,7 +322,7 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
     await make(house, first, b"a")
     assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
     await make(house, second, b"b")
-    assert ": permitted, and written 2" in (await asked(house, answer.intent)).output
+    assert ": permitted, and written at 2" in (await asked(house, answer.intent)).output
 
 
 async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -331,7 +336,7 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: 
                 await house.ask(lambda client: client.step(answer.intent, 1.0))
         assert said["intents"][0]["intent"]["standing"] == "held"
         text = (await asked(house, answer.intent)).output
-        assert text.startswith(f"{NORTH}/patients is not decided yet, because too few members have voted")
+        assert text.startswith(f"{NORTH}/patients is undecided because too few members have voted")
         assert f"{SOUTH}: silent" in text
         assert "[no_quorum]" in text
         assert "comity node status" in text
@@ -362,7 +367,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         answer = await submit(house, step("plain/a"))
         monkeypatch.setattr(NodeClient, "why", lacking)
         text = (await asked(house, answer.intent)).output
-        assert f"by 3 votes (quorum 1): {NORTH} execute, 2 not held here" in text
+        assert f"with 3 votes (quorum 1): {NORTH} execute, 2 not stored on this node" in text
 
 
 async def test_of_several_partitions_one_is_named(house):
@@ -372,7 +377,7 @@ async def test_of_several_partitions_one_is_named(house):
         assert answer.outcome == "execute"
         await make_partition(house, answer.intent, key)
     several = await asked(house, "plain/day", status=1)
-    assert "has 2 partitions here" in several.errors
+    assert "has 2 partitions on this node" in several.errors
     assert "plain/day@2026-01-01" in several.errors
     one = await told(house, "plain/day@2026-01-02")
     assert (one["partition"], len(one["intents"])) == ("2026-01-02", 1)
@@ -391,7 +396,7 @@ async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
 @pytest.mark.quick
 async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
     text = (await asked(house, "released")).output
-    assert "is governed, but this node knows no request for it" in text
+    assert "is governed, but this node has no record of any request" in text
     assert "comity intent explain --asset released\n" in text
     of_day = (await asked(house, "released@2026-01-31")).output
     assert "comity intent explain --asset released@2026-01-31\n" in of_day
@@ -401,21 +406,21 @@ async def test_an_asset_that_nobody_asked_for_says_how_to_try(house):
 async def test_what_is_not_found_names_the_nearest(house):
     await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
     refused = await asked(house, "patinets", status=1)
-    assert "no run, asset or id 'patinets' is known here" in refused.errors
+    assert "no run, asset, or ID named 'patinets'" in refused.errors
     assert "If it is an asset, it is ungoverned" in refused.errors.splitlines()[0]
-    assert "similar names: patients" in refused.errors
+    assert "Similar names: patients" in refused.errors
     assert (await told(house, "patinets", status=1))["error"]["code"] == "not_found"
     # Rules that speak of every name do not make an asset of a run.
     unasked = await asked(house, "4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11", status=1)
-    assert "no intent of run 4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11 is known here" in unasked.errors
-    assert "refused before it could ask" in " ".join(unasked.errors.split())
+    assert "no intents for run 4c9d02c4-0f5e-4b0a-9c3e-0d7f1c3f2a11" in unasked.errors
+    assert "refused before it could submit an intent" in " ".join(unasked.errors.split())
     # Not an asset, although rules speak of every name.
     gone = await asked(house, "0f" * 32, status=1)
-    assert "this node holds no record with the id 0f0f" in " ".join(gone.errors.split())
+    assert "This node has no record with the ID 0f0f" in " ".join(gone.errors.split())
     # Typed in an encoding of old: no text.
     assert (await told(house, "Pati\udcebnten", status=1))["error"]["code"] == "not_found"
     nothing = await asked(house, "x" * 2_000, status=2)
-    assert "a name has to have 1 to 1024 bytes" in nothing.errors
+    assert "must be between 1 and 1024 bytes long" in nothing.errors
 
 
 async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path) -> None:
@@ -430,20 +435,21 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
         text = (await asked(house, "plain/a", "--full")).output
         assert "generation 1." in text
         assert (
-            f"Generation 2, written last, was invalidated: {NORTH} rolled it back; generation 1 is used instead"
-            in text
+            f"The most recently written version (generation 2) was invalidated: {NORTH} rolled it back;"
+            " generation 1 is used instead" in text
         )
         assert (
-            f"because {NORTH} found that it does not verify (row_count_wrong) [verification_failed]" in text
+            f"because {NORTH} reported that it failed verification (row_count_wrong) [verification_failed]"
+            in text
         )
-        assert text.count("Correct the error and run the step again") == 1
+        assert text.count("Fix the error and rerun the step") == 1
         assert f"comity verification list {said['wrong']['actuation'][:16]}" in text
         assert f"rolled back: {NORTH}/plain/a, {said['wrong']['actuation'][:16]}" in text
         text = (await asked(house, said["wrong"]["actuation"])).output
-        assert "Correct the error and run the step again" in text
+        assert "Fix the error and rerun the step" in text
         text = (await asked(house, first.intent, "--full")).output
-        assert "in the execution mode staged: it is the least harmful way that would be permitted" in text
-        assert "dry_run: would be refused: the credential of" in text
+        assert "execution mode staged: it is the lowest-impact execution mode that would be permitted" in text
+        assert "dry_run: would be refused: the credential for" in text
 
 
 @pytest.mark.quick
@@ -495,5 +501,7 @@ async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(house):
     await released(house)
     await submit(house, step("copied", "released"))
     text = (await asked(house, "copied")).output
-    assert f"No policy names it. It is classed released because its input {NORTH}/released is." in text
+    assert (
+        f"No policy lists this asset. It inherits the class released from its input {NORTH}/released." in text
+    )
     assert "is not governed" not in text

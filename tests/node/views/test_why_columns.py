@@ -45,11 +45,11 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
         await make(house, await submit(house, step("export", "patients", purpose="care")), b"export")
         assert (await why(house, "export.Name")).startswith(
-            "The permit for clinic-north.example/export drops the column Name: a rule forbids such columns in this"
-            " asset [personal-stays] Comity has not seen the columns of this version. It has the class personal,"
-            " from the column name of clinic-north.example/patients."
+            "The permit for clinic-north.example/export drops the column Name: a rule does not allow these"
+            " columns in this asset [personal-stays] Comity did not observe the columns of this version. The"
+            " column has the class personal, inherited from column name of clinic-north.example/patients."
         )
-        assert "no rule against it. Comity has not seen the columns" in await why(house, "export.days")
+        assert "does not forbid it. Comity did not observe the columns" in await why(house, "export.days")
         assert "The column Days of clinic-north.example/patients was kept." in await why(
             house, "patients.Days"
         )

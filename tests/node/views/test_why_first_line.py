@@ -60,18 +60,18 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
     async with solo(place, policy=POLICY) as house:
         assert (
             await first(house, "out/a")
-            == "out/a is governed, but this node knows no request for it and no write."
+            == "out/a is governed, but this node has no record of any request or write for it."
         )
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
-        assert await first(house, "patients") == "patients was written, and no rule restricted it."
+        assert await first(house, "patients") == "patients was written without restrictions."
         answer = await submit(house, step("out/a", "patients", purpose="care"))
-        permitted = "out/a was permitted without columns of the class personal"
-        assert await first(house, "out/a") == f"{permitted}, but no write is recorded yet: {BECAUSE}"
+        permitted = "out/a was permitted without the columns in the class personal"
+        assert await first(house, "out/a") == f"{permitted}, but no write has been recorded yet: {BECAUSE}"
         assert await first(house, "out/a.email") == (
-            f"The permit for out/a drops the column email: {BECAUSE} No write is recorded."
+            f"The permit for out/a drops the column email: {BECAUSE} No write has been recorded."
         )
         await house.ask(lambda client: client.start(StartForm(answer.intent, "out/a")))
-        assert "its step has started, but no write is recorded" in await first(house, "out/a")
+        assert "its step has started, but no write has been recorded" in await first(house, "out/a")
         written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
         await make(house, replace(answer, outputs=[written]), b"a", withheld=["email"])
         line = f"out/a was written without the column email: {BECAUSE}"
@@ -80,15 +80,15 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
         assert await first(house, answer.intent) == line
         assert (
             await first(house, "run-1")
-            == f"Run run-1 has a recorded write for 2 of 2 requested assets. {line}"
+            == f"Run run-1 has recorded writes for 2 of 2 requested assets. {line}"
         )
         assert (await why(house, "out/a", "--column", "email"))[:2] == [
-            f"The column email of out/a is withheld: {BECAUSE}",
-            "  It has the class personal, from the column email of patients.",
+            f"The column email of out/a was withheld: {BECAUSE}",
+            "  The column has the class personal, inherited from column email of patients.",
         ]
         assert await first(house, "out/a.days") == "The column days of out/a was kept."
         assert (await first(house, "out/a", "--column", "e.mail")).startswith(
-            "out/a has no column e.mail: no rule"
+            "out/a has no column named e.mail: no rule"
         )
 
 
@@ -106,8 +106,11 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
             house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
         )
         assert (await why(house, "out/b.contact"))[:2] == [
-            f"The permit for out/b does not allow the column contact: {BECAUSE} The table was written without it.",
-            "  It has the class personal, from the column email of patients.",
+            (
+                f"The permit for out/b does not allow the column contact: {BECAUSE}"
+                " The table was written without that column."
+            ),
+            "  The column has the class personal, inherited from column email of patients.",
         ]
 
 
@@ -120,9 +123,9 @@ async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
             " column days generalized: "
         )
         for column, ending in (
-            ("ward", "masked: the rule no-wards says place."),
-            ("patient_id", "pseudonymized: the rule no-ids says identifier."),
-            ("days", "generalized: the rule rough says too_exact."),
+            ("ward", "masked: place, from the rule no-wards."),
+            ("patient_id", "pseudonymized: identifier, from the rule no-ids."),
+            ("days", "generalized: too_exact, from the rule rough."),
         ):
             assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {ending}"
 
@@ -131,20 +134,20 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
     async with solo(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as house:
         await found_wrong(house)
         assert await first(house, "plain/a") == (
-            f"plain/a was invalidated: {NORTH} found that it does not verify (row_count_wrong). Generation 1 is used"
-            " instead."
+            f"plain/a was invalidated: {NORTH} reported that it failed verification (row_count_wrong)."
+            " Generation 1 is used instead."
         )
         await submit(house, step("forbidden/a", run="run-3"))
         assert (
             await first(house, "forbidden/a")
-            == "forbidden/a was refused: the rule never says forbidden_class."
+            == "forbidden/a was refused: forbidden_class, from the rule never."
         )
         assert (await first(house, "forbidden/a.x")).startswith(
-            "No record says what became of the column x. forb"
+            "There is no record of what happened to the column x. forb"
         )
         await submit(house, step("pooled", run="run-4", purpose="survival_study", wait_s=0.3))
         assert (await first(house, "run-4")).startswith(
-            "Run run-4: pooled is deferred: it needs an approval by "
+            "Run run-4: pooled is deferred: it needs approval from "
         )
         await make(house, await submit(house, step("plain/b", run="run-5", purpose="survival_study")), b"b")
         await submit(house, step("plain/b", run="run-6", purpose="survival_study"))
@@ -153,9 +156,11 @@ async def test_outcomes_without_a_new_version(place: Path) -> None:
         assert await first(house, "run-6") == (
             "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
         )
-        assert (await first(house, "plain/b")).endswith("An earlier version is the newest on record.")
+        assert (await first(house, "plain/b")).endswith(
+            "The latest recorded version comes from an earlier request."
+        )
 
 
 def test_an_absent_column_may_be_among_those_that_a_record_only_counts():
     verdict = Verdict("orders", "orders", State.WRITTEN, columns=("days",), unnamed=2)
-    assert "among the withheld columns that no record names" in _column_line(verdict, "email")
+    assert "one of the withheld columns whose names are not recorded" in _column_line(verdict, "email")

@@ -21,15 +21,15 @@ async def test_the_command_shows_the_working(place: Path) -> None:
         answer = await submit(house, step("released", "patients", purpose="survival_study"))
         text = (await run(house, "decision", "show", answer.permit[:12], "--working")).output
         for part in (
-            "equal to the signed vote to the byte",
-            f"spiffe://{NORTH}/node/n1 (automation) asks under the credential ",
-            "Nobody measured the process that does the work: trust tier 0.",
-            "Nobody has approved it.",
-            "Nothing counts against it.",
-            f"{NORTH}/released may be written in part, with the columns time, status, ",
-            "Its weight is 0.6, and 0 is needed: 0.6 because the requester holds data-steward.",
-            "because the rule quasi-identifiers says ",
-            f"It is made from {NORTH}/patients, generation 1",
+            "matches the signed vote byte for byte",
+            f"spiffe://{NORTH}/node/n1 (automation) made the request using credential ",
+            "The process that runs the step was not measured: trust tier 0.",
+            "No one has approved the intent.",
+            "No adverse records (such as revocations) affect the intent.",
+            f"{NORTH}/released may be written with restrictions (allowed columns: time, status, ",
+            "The weight is 0.6 (minimum required: 0): 0.6 because the requester has the authority class data-steward.",
+            ", from the rule quasi-identifiers",
+            f"Input: {NORTH}/patients, generation 1",
         ):
             assert part in text, (part, text)
         said = (await run(house, "decision", "show", answer.intent, "--working", "--json")).json
@@ -39,8 +39,8 @@ async def test_the_command_shows_the_working(place: Path) -> None:
         await house.until(lambda status: [each["standing"] for each in status["waiting"]] == ["deferred"])
         text = (await run(house, "decision", "show", waiting.intent[:10], "--working")).output
         assert "not decided" in text
-        assert f"{NORTH}/pooled has to wait." in text
-        assert "because the rule dpo says " in text
+        assert f"{NORTH}/pooled must wait." in text
+        assert "because approval_missing, from the rule dpo" in text
         assert (await run(house, "decision", "show", waiting.intent, status=1)).errors
         with pytest.raises(NotFoundError):
             await house.ask(lambda client: client.workings("ab" * 32), "reader")
@@ -58,11 +58,11 @@ async def test_short_ids_and_wrong_tokens(place: Path) -> None:
         revoked = await run(house, "credential", "revoke", row["credential"][:16], "--out", out, "--json")
         assert revoked.json["revoked"] == row["credential"]
         said = await run(house, "credential", "revoke", "0" * 16, status=2)
-        assert "this node holds no credential or node certificate" in said.errors
+        assert "This node has no credential or node certificate" in said.errors
         said = await run(
             house, "intent", "explain", "--asset", "plain/a", "--purpose", "No Purpose", status=2
         )
-        assert "'No Purpose' is not a purpose" in said.errors
+        assert "Invalid purpose 'No Purpose'" in said.errors
         token = house.home.path / "tokens/reader"
         token.write_text("x" * 43)
         said = await run(house, "waiting", "--json", status=2)
@@ -78,9 +78,9 @@ async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -
         said = await north.ask(lambda client: client.status(), "reader")
         (absent,) = (row for row in said["members"] if row["member"] == SOUTH)
         assert (absent["connected"], absent["since"], absent["nodes"]) == (False, 0, [])
-        assert "tolerates no fault" in said["tolerance"]
+        assert "has no fault tolerance" in said["tolerance"]
         text = (await run(north, "node", "status")).output
-        assert "never since this node began" in text
+        assert "not seen since this node started" in text
         # It has no address that could have changed.
         assert absent["dials_out"]
         assert "has changed" not in text
@@ -97,7 +97,7 @@ async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -
         answer = await submit(north, step("pooled", wait_s=0.0))
         await north.until(lambda status: [each["standing"] for each in status["waiting"]] == ["deferred"])
         text = (await run(north, "node", "status")).output
-        assert "needs an approval by somebody who holds data-protection-officer" in text
+        assert "needs approval from someone with the data-protection-officer authority class" in text
         assert answer.intent[:16] in text
         await south.end()
         said = await north.until(lambda status: status["reachable"] == 1)

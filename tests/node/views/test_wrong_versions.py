@@ -39,9 +39,9 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
         assert (event, told["state"], told["actuation"]) == ("taken_back", "rolled_back", second.hex())
         assert told["stands"] == {"actuation": first.hex(), "generation": 1}
         assert [cause["message"] for cause in told["causes"]] == [
-            f"{NORTH} found that it does not verify (row_count_wrong)"
+            f"{NORTH} reported that it failed verification (row_count_wrong)"
         ]
-        assert told["deed"].startswith("Correct the error")
+        assert told["deed"].startswith("Fix the error")
         for node, version, source in ((institute, b, f"{A}, generation 2"), (south, c, f"{B}, generation 1")):
             ((event, told),) = news(node)
             assert (event, told["state"], told["actuation"]) == ("marked", "marked", version.hex())
@@ -64,7 +64,7 @@ async def test_who_made_something_is_told_what_became_of_it_and_what_to_do(autoj
         anew: Any = wrong_version(north.core, made)
         assert (anew["stands"]["generation"], anew["deed"]) == (
             3,
-            "A newer version replaces it. Nothing is left to do.",
+            "A newer version has replaced it. No action is needed.",
         )
 
 
@@ -80,7 +80,7 @@ async def test_what_is_in_quarantine_or_barred_by_a_check_says_so(autojump_clock
         told = why(north.core, A)["wrong"]
         assert (told["state"], told["causes"][0]["message"]) == (
             "barred",
-            f"{NORTH} found that the check rows_there fails",
+            f"{NORTH} reported that the check rows_there failed",
         )
         assert own_wrong(north.core) == []
         await say(north, a)
