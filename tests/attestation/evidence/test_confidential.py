@@ -47,7 +47,7 @@ def test_the_rules_of_every_kind(evidence):
     assert holds(outcome(evidence, roots=frozenset()), f"0 chain: {evidence.root.hex()}")
     for nonce in (NONCE[::-1], NONCE[:31], NONCE + b"\1", NONCE + bytes(33), b""):
         assert holds(outcome(evidence, nonce=nonce), "0 nonce")
-    assert holds(outcome(altered(evidence, report=report[:-1])), "0 form: cut")
+    assert holds(outcome(altered(evidence, report=report[:-1])), "0 form: truncated")
     assert holds(outcome(altered(evidence, report=report + b"\1")), "0 form: trailing byte")
     assert holds(outcome(altered(evidence, report=report + b"\0")), "3" if evidence is TDX else "0 form")
     for other in {SNP, TDX, NITRO} - {evidence}:
@@ -177,7 +177,7 @@ def test_the_form_of_a_quote():
     report = tdx(NONCE, T, body_type=2).quoted.report
     for at in (0, 2, 4, 54 + 584 + 4 + 128, report.index(b"-----BEGIN") - 6):
         assert holds(outcome(altered(TDX, report=report[:at] + b"\7" + report[at + 1 :])), "0 form")
-    assert holds(outcome(altered(TDX, report=report.replace(b"BEGIN", b"begin"))), "0 form: unreadable")
+    assert holds(outcome(altered(TDX, report=report.replace(b"BEGIN", b"begin"))), "0 form: cannot be parsed")
 
 
 def levels(*listed):
@@ -226,7 +226,7 @@ def test_each_file_of_the_collateral_is_needed():
         assert judged(TDX, endorsements=tuple(each for each in TDX.endorsements if each != file)).tier == 2
     info, *rest = TDX.endorsements
     assert outcome(TDX, endorsements=(b"\xef\xbb\xbf " + info + b"\r\n", *rest)) == "3"
-    assert holds(outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unchanged")
+    assert holds(outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unmodified")
 
 
 def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
@@ -319,7 +319,7 @@ def test_the_facts_of_a_quote():
         ({"pcrs": {1: bytes(32)}}, "0 form"),
         ({"fields": {"pcrs": {0: measured("")}}}, "0 form"),
         ({"fields": {"digest": "SHA256"}}, "0 form"),
-        ({"fields": {"certificate": b"x"}}, "0 form: unreadable"),
+        ({"fields": {"certificate": b"x"}}, "0 form: cannot be parsed"),
         ({"fields": {"user_data": [[[[0]]]]}}, "0 form: CBOR"),
         ({"fields": {"user_data": bytes(65_536)}}, "0 form: not a Nitro"),
         ({"fields": {b"key": 0}}, "0 form: key"),
@@ -335,7 +335,8 @@ def test_the_envelope_of_a_document():
     assert outcome(altered(NITRO, report=b"\xd2" + report)) == "3"
     assert holds(outcome(altered(NITRO, report=report[:6] + b"\xa1\0\0" + report[7:])), "0 form")
     assert holds(
-        outcome(altered(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))), "0 form: repeated"
+        outcome(altered(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))),
+        "0 form: duplicate",
     )
     for header in (b"\xe0", b"\xbc" + bytes(16)):
         assert holds(outcome(altered(NITRO, report=report[:6] + header + report[7:])), "0 form: CBOR")

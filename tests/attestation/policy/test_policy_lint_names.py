@@ -249,7 +249,7 @@ def test_a_rule_that_the_classification_never_lets_fire(
         assert patterns == set()
     else:
         assert patterns == {NEVER}
-        assert "classification" in found[0].message
+        assert "current asset and column classes" in found[0].message
     assert lint(f"{rule}\n{BASE}") == ()
 
 
