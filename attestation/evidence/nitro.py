@@ -116,7 +116,7 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     if issued - given.t > AHEAD_MAX:
         raise UnsoundError(
             "chain",
-            f"The document's timestamp is {issued - given.t} s ahead of this machine's clock. Check both"
+            f"The document's timestamp is {issued - given.t} s ahead of the verification time. Check the"
             " clocks.",
             depends_on_time=True,
         )

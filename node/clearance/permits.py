@@ -118,8 +118,8 @@ def nothing_leaves_by_restored_rules(request: Request[Use]) -> Iterator[UnmetCon
     for core, intent, _ in (held for held in request.permits if held.core.is_alone):
         for asset in sorted(leaving.intersection(group.asset for group in intent.body.classes)):
             doubt = (
-                f"{core.name} may have changed its rules for {named_here(core, asset)} since then. That asset sends"
-                " data outside the organization"
+                f"{core.name} may have since changed its rules for {named_here(core, asset)}, which is an export"
+                " or has an external effect"
             )
             yield UnmetCondition.of(restore_refusal(core, doubt), asset)
 

@@ -394,7 +394,7 @@ def _detailed_need(
     who = (
         f"{first_of(people)} can review it with"
         if people
-        else "no one has a credential to review it yet. Once issued, its holder can run"
+        else "no one has a credential to review it yet. Anyone who is issued one can run"
     )
     return replace(
         detailed, message=f"{need.message} ({'. '.join(sentences)}); {who} `{deed_for(detailed, '')}`"

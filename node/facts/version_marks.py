@@ -76,5 +76,5 @@ def _mark_sentence(record: AnyRecord, of: str, of_kind: str, since: int) -> str:
         state = "is out of date" if says_out_of_date(record.body) else "was invalidated or tainted"
         return f"{which} {state} (reported on {at} in record {by})"
     what = f"its {of_kind.replace('_', ' ')} {short(bytes.fromhex(of))}"
-    stolen = f", and its key is considered compromised since {date_of(since)}" if since else ""
+    stolen = f", and its key is considered compromised as of {date_of(since)}" if since else ""
     return f"{what} was withdrawn on {at} by {record.header.kind} {by}{stolen}"

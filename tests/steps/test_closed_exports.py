@@ -163,7 +163,7 @@ def test_a_record_only_counts_a_withheld_column_that_no_record_names(node, tmp_p
     assert b"zorb" not in (tmp_path / "bundle").read_bytes().lower()
     verified = " ".join(command("verify", tmp_path / "bundle", "--roots", tmp_path / "roots").output.split())
     assert (
-        "email, holder and 2 more columns not named in any record from the table that the step returned"
+        "email, holder and 2 more columns (not named in any record) from the table that the step returned"
         in verified
     )
 

@@ -23,7 +23,7 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, warn
-from comity.node.cli.terminal.words import minute, short, when
+from comity.node.cli.terminal.words import counted, minute, short, when
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import CredentialEntry, RevocationEntry, RevokedRecord
@@ -446,10 +446,8 @@ def _counterparts(
 
 
 def _revocation_progress(row: RevocationEntry) -> str:
-    count = (
-        f"acknowledged by {len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])}"
-        " members"
-    )
+    members = counted(len(row["acknowledged"]) + len(row["missing"]), "member")
+    count = f"acknowledged by {len(row['acknowledged'])} of {members}"
     if row["effective"] and len(row["acknowledged"]) < row["quorum"]:
         return "effective: the voucher has expired"
     if row["effective"]:

@@ -243,7 +243,7 @@ def _say_why(
     if (answer := first_line([reasons])) != headline and not (headline and reasons.get("column")):
         out.print(answer)
     if "undecidable" in reasons:
-        out.print(f"No decision is possible: {reasons['undecidable']}")
+        out.print(f"No decisions can be made: {reasons['undecidable']}")
     requests, is_current = reasons["intents"], "realm" in reasons
     if reasons["what"] == "asset":
         meant = intents_meant(reasons) if is_current else []

@@ -189,10 +189,7 @@ def _column_line(verdict: Verdict, column: str) -> str:
             )
         answer += f" {_UNSEEN}" if is_written else " No write has been recorded."
     elif fate and verdict.is_checked:
-        answer = (
-            f"{permit} does not allow the column {name}, and Comity confirmed that the table does not"
-            " contain it"
-        )
+        answer = f"{permit} does not allow the column {name}, which was absent when Comity checked the table"
         answer = _because(answer, reasons)
     elif fate:
         answer = _fate_line(verdict, column, fate, reasons)

@@ -92,9 +92,9 @@ QuorumOption = Annotated[
     app,
     "new",
     "comity policy template site/",
-    "comity coalition new --home HOME --name study --card north/card.toml --card south/card.toml"
+    "comity coalition new --home NODE_DIR --name study --card north/card.toml --card south/card.toml"
     " --taxonomy site/taxonomy.toml --policy site/policy.toml --out coalition.toml",
-    "comity coalition sign coalition.toml --home OTHER-HOME",
+    "comity coalition sign coalition.toml --home OTHER_DIR",
 )
 def new(
     at: SigningOptions,
@@ -270,7 +270,7 @@ def show_file(
     "join",
     "comity coalition join CODE",
     "comity coalition join CODE --expect-key HEX --automation data-steward",
-    "comity coalition join coalition.toml --home HOME",
+    "comity coalition join coalition.toml --home NODE_DIR",
     "comity coalition join coalition.toml --fingerprint FINGERPRINT",
 )
 def join(
@@ -454,7 +454,10 @@ def merge(
 
 
 @command(
-    app, "roots", "comity coalition roots --home HOME", "comity coalition roots --epoch 0 --out roots-0.toml"
+    app,
+    "roots",
+    "comity coalition roots --home NODE_DIR",
+    "comity coalition roots --epoch 0 --out roots-0.toml",
 )
 def roots(
     at: CommonOptions,

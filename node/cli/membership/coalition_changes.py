@@ -92,7 +92,7 @@ AddedKeysOption = Annotated[
     app,
     "admit",
     "comity coalition admit newcomer/card.toml --out next.toml",
-    "comity coalition sign next.toml --home NEWCOMERS-HOME",
+    "comity coalition sign next.toml --home NEW_MEMBER_DIR",
     "comity coalition propose next.toml",
 )
 def admit(
@@ -138,8 +138,8 @@ def admit(
     app,
     "upgrade",
     "comity coalition upgrade --out next.toml",
-    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
-    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
+    "comity coalition sign next.toml --home EACH_MEMBER_DIR",
+    "comity coalition join next.toml --home EACH_MEMBER_DIR",
 )
 def upgrade(
     at: SigningOptions,
@@ -200,9 +200,9 @@ def upgrade(
     "rekey",
     "comity key new /media/stick/organization-2.pem",
     "comity coalition rekey --add /media/stick/organization-2.pub.json --out next.toml",
-    "comity coalition rekey --add organization-2.pem --drop HOME/keys/organization.pub.json --out next.toml",
+    "comity coalition rekey --add organization-2.pem --drop NODE_DIR/keys/organization.pub.json --out next.toml",
     "comity coalition rekey --add 'pkcs11:token=comity?module-path=/usr/lib/vendor.so'"
-    " --drop HOME/keys/organization.pub.json",
+    " --drop NODE_DIR/keys/organization.pub.json",
 )
 def rekey(
     at: SigningOptions,
@@ -366,7 +366,7 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
                 f"This coalition does not use ballots, so {member} must sign its own dismissal.",
                 "If it won't sign, the remaining members can continue in a successor coalition:",
                 f"  comity coalition create-successor {word(hand.home.coalition)} --card CARD --card CARD"
-                " --home NEW-HOME",
+                " --home NEW_DIR",
             )
 
     show(value, at.as_json, say)
@@ -375,9 +375,9 @@ def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -
 @command(
     app,
     "create-successor",
-    "comity coalition create-successor OLD-HOME/coalition.toml --card north/card.toml --card south/card.toml"
+    "comity coalition create-successor OLD_DIR/coalition.toml --card north/card.toml --card south/card.toml"
     " --home north",
-    "comity coalition sign coalition.toml --home OTHER-HOME",
+    "comity coalition sign coalition.toml --home OTHER_DIR",
     former="succeed",
 )
 def succeed(

@@ -9,7 +9,7 @@ from comity.node.cli.terminal.output import show_lines
 app = new_app("config", "Validate a node's configuration.")
 
 
-@command(app, "check", "comity config check", "comity config check --home HOME")
+@command(app, "check", "comity config check", "comity config check --home NODE_DIR")
 def check(at: CommonOptions) -> None:
     """Validate the files that a node needs to start: settings, keys, tokens, card, and coalition file.
 

@@ -85,8 +85,8 @@ LogFileOption = Annotated[
     "init",
     "comity node init --member clinic-north.example ~/.comity",
     "comity node init --member clinic-north.example --listen 0.0.0.0:4001"
-    " --address node.clinic-north.example:4001 HOME",
-    "comity node init --member clinic-north.example --organization-key /media/stick/organization.pem HOME",
+    " --address node.clinic-north.example:4001 NODE_DIR",
+    "comity node init --member clinic-north.example --organization-key /media/stick/organization.pem NODE_DIR",
 )
 def init(
     member: Annotated[
@@ -183,9 +183,9 @@ def _say_made(out: Console, home: Home, card: Card, notes: list[str]) -> None:
     app,
     "start",
     "comity node start --detach",
-    "comity node start --home HOME",
+    "comity node start --home NODE_DIR",
     "comity node start --address node.clinic-north.example:4001",
-    "comity node start --home HOME --json --log-file node.log",
+    "comity node start --home NODE_DIR --json --log-file node.log",
 )
 def start(
     at: CommonOptions,
@@ -253,7 +253,7 @@ def start(
         raise typer.Exit(130) from None
 
 
-@command(app, "stop", "comity node stop", "comity node stop --home HOME --json")
+@command(app, "stop", "comity node stop", "comity node stop --home NODE_DIR --json")
 def stop(at: CommonOptions) -> None:
     """Stop the node and wait for it to exit.
 

@@ -86,15 +86,15 @@ def backup(
         at.as_json,
         f"Wrote {file}, a backup of {manifest.node} as of {when(manifest.made)} ({size / MIB:.1f} MiB).",
         "The backup does not include signing keys. To restore it, you will also need the organization key:",
-        f"  comity node restore {file} HOME --organization-key FILE",
+        f"  comity node restore {file} NODE_DIR --organization-key FILE",
     )
 
 
 @command(
     app,
     "restore",
-    "comity node restore comity.backup HOME --organization-key /media/stick/organization.pem",
-    "comity node restore --confirm --home HOME",
+    "comity node restore comity.backup NODE_DIR --organization-key /media/stick/organization.pem",
+    "comity node restore --confirm --home NODE_DIR",
 )
 def restore(
     file: Annotated[Path | None, argument("FILE", "The backup file to restore.")] = None,
@@ -127,17 +127,19 @@ def restore(
         raise ConfigError(
             "--confirm cannot be combined with a backup file. Restore the backup first, review the items on"
             " hold, and then run:",
-            command="comity node restore --confirm --home HOME",
+            command="comity node restore --confirm --home NODE_DIR",
         )
     if place is not None and home is not None:
-        raise ConfigError("The node directory was specified twice. Use either the HOME argument or --home.")
+        raise ConfigError(
+            "The node directory was specified twice. Use either the NODE_DIR argument or --home."
+        )
     hand = hand_of(place or home, passphrase_file)
     if confirm:
         _confirm(hand, as_json=as_json)
     elif file is None:
         raise ConfigError(
             "Specify the backup file to restore:",
-            command="comity node restore FILE HOME --organization-key FILE",
+            command="comity node restore FILE NODE_DIR --organization-key FILE",
         )
     else:
         _restore(hand, file, organization_key, days=days, as_json=as_json)

@@ -24,7 +24,7 @@ app = new_app()
 _MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "ERROR    ", "not tried": "skipped  "}
 
 
-@command(app, "doctor", "comity node doctor", "comity node doctor --home HOME --json")
+@command(app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json")
 def doctor(at: CommonOptions) -> None:
     """Diagnose problems with a node and its directory, and suggest commands to fix them.
 

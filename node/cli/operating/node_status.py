@@ -244,8 +244,8 @@ def _say_status(out: Console, status: NodeStatus) -> None:
         return
     out.print(f"Coalition {status['coalition_name']}, epoch {status['epoch']}: {status['tolerance']}.")
     out.print(
-        f"{status['reachable']} of {len(status['members'])} members reachable ({status['quorum']} required"
-        f" for a quorum): {_quorum_in_words(status)}."
+        f"{status['reachable']} of {counted(len(status['members']), 'member')} reachable"
+        f" ({status['quorum']} required for a quorum): {_quorum_in_words(status)}."
     )
     _say_obstacles(out, status)
     table(

@@ -11,7 +11,7 @@ from comity.node.cli.terminal.output import show_lines
 app = new_app()
 
 
-@command(app, "page", "comity page", "comity page --read-only", "comity page --home HOME")
+@command(app, "page", "comity page", "comity page --read-only", "comity page --home NODE_DIR")
 def page(
     at: CommonOptions,
     look_only: Annotated[

@@ -385,10 +385,10 @@ def _why_left_out(version: dict[str, str]) -> str:
     return f"{named(version['name'])} ({short(version['actuation'])}) was skipped: {version['why']}"
 
 
-@command(app, "link", "comity lineage link OLD-DIR --home NEW-DIR", former="carry")
+@command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former="carry")
 def carry(
     at: SigningOptions,
-    old: Annotated[Path, argument("OLD-DIR", "Your organization's node directory for the old coalition.")],
+    old: Annotated[Path, argument("OLD_DIR", "Your organization's node directory for the old coalition.")],
 ) -> None:
     """Link asset versions in a new coalition to their lineage in the old one.
 

@@ -104,7 +104,11 @@ def publish(
 
     def say(out: Console) -> None:
         slot = slot_of(report.asset, report.partition)
-        out.print(f"{report.outcome}: {slot}, {short(report.actuation)}. Verification {report.verification}")
+        action = "Invalidated" if report.counts else "Reported a problem with"
+        out.print(
+            f"{action if report.outcome == 'failed' else 'Confirmed'} {slot}, version {short(report.actuation)}."
+            f" Verification record: {report.verification}"
+        )
         for check_name in checks:
             out.print(f"  {check_name.code}" + (f": {check_name.message}" if check_name.message else ""))
         if report.outcome == "failed":

@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import typer
@@ -30,6 +30,23 @@ if TYPE_CHECKING:
     from comity.attestation.bundles.roots import Roots
 
 app = new_app()
+
+_KIND_LABELS: Final = {
+    "actuation": "materialization record",
+    "address": "address record",
+    "acknowledgement": "acknowledgment",
+    "ask": "vote request",
+    "commit": "ballot commit vote",
+    "erased": "erased record",
+    "misbehaviour": "misbehavior proof",
+    "prepare": "ballot prepare vote",
+    "question": "pooled query",
+    "recognised_epoch": "recognized epoch",
+    "reference_values": "reference value record",
+    "share_release": "release record",
+    "start": "start record",
+}
+"""Display names for the record kinds whose own names aren't self-explanatory. JSON output uses the keys."""
 
 RootsOption = Annotated[
     Path | None,
@@ -274,6 +291,14 @@ def _why_no_bundle(data: bytes, error: DecodeError) -> str:
     )
 
 
+def _count_records(kind: str, count: int) -> str:
+    """Format the number of records of one kind, such as `2 vote requests`."""
+    label = _KIND_LABELS.get(kind, kind.replace("_", " "))
+    if count != 1 and label.endswith("y"):
+        return f"{count} {label.removesuffix('y')}ies"
+    return counted(count, label)
+
+
 def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -> None:
     out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
     out.print(f"  fingerprint {fingerprint}")
@@ -288,7 +313,7 @@ def _say_report(out: Console, report: Report, pinned: Roots, fingerprint: str) -
     )
     say_members_changed(out, report)
     for kind, count in report.kinds.items():
-        out.print(f"  {count} {kind}")
+        out.print(f"  {_count_records(kind, count)}")
     for target in report.targets:
         outcome, kind = target.get("outcome", ""), target["kind"]
         if kind == "actuation":

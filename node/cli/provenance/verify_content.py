@@ -7,9 +7,10 @@ from functools import cache
 from typing import Final
 
 from comity.attestation.judgement.claims import ReadableRecord, read_version
+from comity.node.cli.terminal.words import counted
 from comity.node.client.problems import first_of
 from comity.node.messages.terms import obligation_form
-from comity.protocol.bodies.engine_media_types import enforced, withheld_in_words
+from comity.protocol.bodies.engine_media_types import enforced
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
@@ -24,7 +25,10 @@ _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
 
 def _withheld(version: Actuation) -> str:
     names, how = enforced(version, [])
-    columns = withheld_in_words(list(map(column_as_written, names)), how.get("columns_unnamed", 0))
+    parts = [", ".join(map(column_as_written, names))] if names else []
+    if unnamed := how.get("columns_unnamed", 0):
+        parts.append(f"{counted(unnamed, 'more column' if names else 'column')} (not named in any record)")
+    columns = " and ".join(parts)
     return columns and f"{columns} from the table that the step returned"
 
 

@@ -418,7 +418,7 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
     "publish",
     "comity policy publish",
     "comity policy publish --coalition study --policy study.toml",
-    "comity policy publish site/policy.toml --home HOME --out next.toml",
+    "comity policy publish site/policy.toml --home NODE_DIR --out next.toml",
 )
 def publish(
     at: SigningOptions,

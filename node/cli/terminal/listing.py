@@ -19,6 +19,13 @@ if TYPE_CHECKING:
     from comity.node.client.selections import Listed, Selection
 
 _PLACE: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
+_STATES_BY_LABEL: Final = {
+    "active": "in force",
+    "not yet valid": "not yet",
+    "committed": "promoted",
+    "rolled back": "rolled_back",
+}
+"""The API value for each status that lists display under a different name. `--outcome` accepts both."""
 REQUESTS_MAX: Final = 50
 """Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
 
@@ -32,7 +39,7 @@ def selection_of(at: ListOptions) -> Selection:
         before=at.before if _PLACE.fullmatch(at.before) else str(seconds_of("--before", at.before) or ""),
         asset=at.asset,
         data_class=at.data_class,
-        outcome=at.outcome,
+        outcome=_STATES_BY_LABEL.get(at.outcome, at.outcome),
         person=at.person,
         member=at.member,
         limit=at.limit,

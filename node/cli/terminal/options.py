@@ -47,7 +47,8 @@ HomeOption = Annotated[
 NewHomeArgument = Annotated[
     Path | None,
     argument(
-        "HOME", "Path of the node directory to create. Defaults to COMITY_HOME if set, otherwise ~/.comity."
+        "NODE_DIR",
+        "Path of the node directory to create. Defaults to COMITY_HOME if set, otherwise ~/.comity.",
     ),
 ]
 CoalitionOption = Annotated[

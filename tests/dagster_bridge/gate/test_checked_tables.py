@@ -327,10 +327,7 @@ def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_
         assert "but did not write it. The record includes" in text, name
         assert "column names and content hash." in text, name
         assert "withh" not in text.lower() or name in ("json", "audit"), name
-    assert (
-        "does not allow the column email, and Comity confirmed that the table does not contain it"
-        in said["column"]
-    )
+    assert "does not allow the column email, which was absent when Comity checked the table" in said["column"]
     for name in ("json", "audit"):
         assert '"columns_withheld":[]' in said[name].replace(" ", "")
     assert node.version("listed/shown")["columns_not_allowed"] == ["email"]

@@ -454,7 +454,7 @@ def test_a_bundle_verifies(bundle: tuple[Path, Path]) -> None:
     assert said["targets"][0]["asset"].endswith("/plain/pool")
     assert said["fingerprint"] in roots.read_text()
     text = comity("verify", path, "--roots", roots).output
-    for words in (said["fingerprint"], "Level: signed", "Not cosigned", "5 actuation"):
+    for words in (said["fingerprint"], "Level: signed", "Not cosigned", "5 materialization records"):
         assert words in text
     comity("verify", path, "--roots", roots, "--fingerprint", said["fingerprint"][:32])
     wrong = comity("verify", path, "--roots", roots, "--fingerprint", "ab" * 32, "--json", status=1)

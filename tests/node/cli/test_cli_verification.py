@@ -25,7 +25,7 @@ async def test_bytes_that_are_others_fail_and_the_version_goes_back(place: Path)
         file = place / "a.csv"
         file.write_bytes(b"second")
         right = await run(house, "verification", "publish", "plain/a", "--file", file)
-        assert right.output.startswith(f"passed: {A}, ")
+        assert right.output.startswith(f"Confirmed {A}, ")
         file.write_bytes(b"changed")
         # The file may be another one than that of the version: nothing is said of the version by that.
         for _ in range(2):

@@ -82,7 +82,7 @@ def three(here: Studies, **addresses: str) -> list[Member]:
 def says_everywhere(member: Member, words: str) -> None:
     for command, status in ((("node", "status"), 0), (("node", "doctor"), 1), (("why", "released"), 0)):
         said = member.says(*command, status=status)
-        assert ("No decision is possible" if command[0] == "why" else "No decisions can be made") in said
+        assert "No decisions can be made" in said
         assert words in said
 
 
