@@ -213,7 +213,7 @@ class Device:
             raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
         while (waited := time.monotonic() - begun) < int(limit):
             if waited >= SLOW_S and not is_shown:
-                sys.stderr.write(f"comity: waiting up to {limit} seconds for {visible(self.name)}\n")
+                sys.stderr.write(f"comity: waiting up to {limit} s for {visible(self.name)}\n")
                 is_shown = True
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.1)
@@ -221,7 +221,7 @@ class Device:
             if any(os.fstat(file.fileno()).st_size > OUTPUT_BYTES_MAX for file in files):
                 raise DeviceError(f"{self.name}: the program's output is too large to be a signature")
         raise DeviceError(
-            f"{self.name}: timed out after {limit} seconds. Try again, or increase {TIMEOUT_VARIABLE}."
+            f"{self.name}: timed out after {limit} s. Try again, or increase {TIMEOUT_VARIABLE}."
         )
 
 

@@ -58,7 +58,7 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     if claim == LOOKED:
         raise Refused(
             "look_refused",
-            "A preview is recorded only when the rows are displayed. Use `comity release show`.",
+            "Viewing a result is recorded only when the rows are displayed. Use `comity release show`.",
             409,
         )
     if kind == "epoch":

@@ -124,6 +124,15 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
     return sorted(_with_health(examined, findings), key=lambda finding: CHECKS.index(finding.check))
 
 
+def _to_finding(problem: HealthProblem) -> DoctorFinding:
+    """Convert a health problem to a finding, formatting an expiration notice as a complete sentence."""
+    finding = DoctorFinding(**problem)
+    if finding.check not in ENDING_CHECKS:
+        return finding
+    text = finding.sentence.removesuffix(".")
+    return replace(finding, sentence=f"{text[:1].upper()}{text[1:]}.")
+
+
 def _with_health(examined: Examination, findings: list[DoctorFinding]) -> list[DoctorFinding]:
     """Add the problems of the node's health, unless a check has said more about them. Tokens need no running node."""
     problems: list[HealthProblem] = examined.answers.get("status", {}).get("problems", [])
@@ -133,6 +142,6 @@ def _with_health(examined: Examination, findings: list[DoctorFinding]) -> list[D
         problems = [ending_problem(ending, now, examined.home) for ending in due if ending.id not in ignored]
     explained = {finding.check for finding in findings if finding.verdict in ("warning", "wrong")}
     explained = (explained - set(ENDING_CHECKS)) | (explained & {"certificate"}) | {"coalition"}
-    added = [DoctorFinding(**problem) for problem in problems if problem["check"] not in explained]
+    added = [_to_finding(problem) for problem in problems if problem["check"] not in explained]
     troubled = {finding.check for finding in added if finding.check in ENDING_CHECKS}
     return [*(f for f in findings if f.verdict != "ok" or f.check not in troubled), *added]

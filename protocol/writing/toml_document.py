@@ -446,7 +446,7 @@ def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[An
     """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
     if isinstance(exc, DecodeError):
         return f"expected {wanted}: {exc}"
-    if str(exc) in f"not {wanted}":
+    if str(exc).removeprefix("not ") in wanted:
         return f"expected {wanted}"
     if not isinstance(exc, msgspec.ValidationError):
         # The error of an address says how to write it.

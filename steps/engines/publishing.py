@@ -196,8 +196,8 @@ def _require_fit(target: Target, name: Name, part: RestrictedQuery) -> None:
     sources = dict(zip(old, as_permitted(list(old), part.names, engine.folded), strict=True))
     cure = (
         "Change the query, or change the table with ALTER TABLE. Alternatively, run `DROP TABLE"
-        f" {target.sql}` and materialize the asset again, but note that dropping the table also affects its"
-        " grants and dependent views."
+        f" {target.sql}` and materialize the asset again, but note that dropping the table also removes its"
+        " grants and invalidates the views that depend on it."
     )
     lacks = [column for column, source in sources.items() if source not in part.names]
     adds = [column for column in new if column not in sources.values()]

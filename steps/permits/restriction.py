@@ -19,7 +19,6 @@ import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.protocol.deciding.value_obligations import CONDITIONS
-from comity.protocol.writing.spelling import with_article
 from comity.steps.permits import original_types
 from comity.steps.permits.column_names import changes_of_columns, groups_for, replaced_names, require_columns
 from comity.steps.permits.empty_exports import restrict_blank
@@ -363,8 +362,9 @@ def _summed(table: Table) -> Table:
     try:
         sums = table.group_by(keys).aggregate([(rows, "sum")])
     except pa.ArrowException:
-        kinds = " and ".join(f"{with_article(str(table.schema.field(key).type))}" for key in keys)
-        raise unwritable("obligation_column_invalid", f"Cannot group rows by {kinds} column.") from None
+        kinds = ", ".join(str(table.schema.field(key).type) for key in keys)
+        text = f"Cannot group rows by columns of these types: {kinds}."
+        raise unwritable("obligation_column_invalid", text) from None
     return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
 
 

@@ -22,7 +22,7 @@ const HOW = {
 const STATES = { undecided: "needs review", kept_personal: "exported (PII)", kept: "exported", replaced: "replaced", withheld: "withheld" };
 const KINDS = {
   listed: "Only allowlisted columns are exported.",
-  any: "All columns except PII are exported.",
+  any: "All columns are exported except those detected as PII.",
   open: "Open export: every column is exported unless a rule applies to it.",
   unlisted: "Nothing is exported until you add a column allowlist.",
   unplaced: "This asset appears to be an export, but no policy entry says whether it is one.",

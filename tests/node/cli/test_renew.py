@@ -70,6 +70,12 @@ def problems(member, coalition="home"):
     }
 
 
+def as_finding(problem):
+    """Return the doctor's finding for an expiration problem, which is worded as a complete sentence."""
+    text = problem["sentence"].removesuffix(".")
+    return problem | {"sentence": f"{text[0].upper()}{text[1:]}."}
+
+
 def renewed(member, *words, status=0):
     rows = member.comity("renew", *words, "--yes", status=status)["endings"]
     return {row["name"]: row for row in rows if row["done"]}
@@ -113,7 +119,7 @@ def test_an_ended_credential_stays_a_problem_everywhere_until_it_is_renewed(nort
     (problem,) = problems(north).values()
     assert (problem["verdict"], problem["command"]) == ("wrong", f"comity renew --home {north.home}")
     assert problem["sentence"] in north.says("node", "status")
-    assert problem in north.comity("node", "doctor", status=1)["checks"]
+    assert as_finding(problem) in north.comity("node", "doctor", status=1)["checks"]
     renewed(north)
     assert problems(north) == {}
     assert north.step("table").warnings == []
@@ -127,7 +133,7 @@ def test_other_things_are_renewed_if_named_and_on_the_same_terms(north, clock):
     clock.day = 100
     assert set(problems(north)) == {"officer/1", f"{NORTH}/result", "etl-1"}
     doctor = north.comity("node", "doctor")["checks"]
-    assert all(problem in doctor for problem in problems(north).values())
+    assert all(as_finding(problem) in doctor for problem in problems(north).values())
     assert renewed(north) == {}
     done = renewed(north, "officer/1", "etl-1")
     rows = {row["credential"]: row for row in north.reader().credentials()}

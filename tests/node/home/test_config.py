@@ -192,7 +192,7 @@ def test_no_error_shows_the_secret_in_a_url(url: str) -> None:
         ),
         (
             f'{LEAST}automation = "abcd"',
-            "my.toml:3: automation: not 64 lowercase hex digits",
+            "my.toml:3: automation: expected a credential ID (64 lowercase hex digits)",
         ),
         (
             f'{LEAST}listen = "4001"',

@@ -138,11 +138,11 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
     monkeypatch.setattr("comity.node.home.signing_devices.SLOW_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
-        with pytest.raises(DeviceError, match="timed out after 1 second"):
+        with pytest.raises(DeviceError, match="timed out after 1 s"):
             Device(service.address).sign(MESSAGE)
         os.set_blocking(held.fileno(), True)
         assert held.read() == b""
-    assert capsys.readouterr().err == "comity: waiting up to 1 seconds for command:sh\n"
+    assert capsys.readouterr().err == "comity: waiting up to 1 s for command:sh\n"
 
 
 def test_an_address_that_the_node_has_written_is_not_run(

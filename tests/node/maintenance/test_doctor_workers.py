@@ -59,7 +59,7 @@ def test_what_ends_or_does_not_fit_is_named(home: Home) -> None:
     issue(home, "later", ("*/**",), "production", now, now + 90 * DAY_S)
     findings = {row.about: row for row in examine(home, SystemClock(), {}) if row.check == "workers"}
     assert findings.keys() == {"over", "soon"}
-    assert findings["over"].sentence.startswith("the token for worker over expired on")
+    assert findings["over"].sentence.startswith("The token for worker over expired on")
     assert findings["soon"].command.startswith("comity renew ")
     # A certificate that the node had made long ago, and a port that somebody else has.
     server_files(home, read_config(home.config), now - 80 * DAY_S)
