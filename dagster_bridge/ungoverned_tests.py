@@ -31,9 +31,10 @@ _folders: list[Path] = []
 
 @contextlib.contextmanager
 def ungoverned_tests() -> Generator[None]:
-    """Let governed steps run without a node, in this process only.
+    """Allow governed steps to run without a node. This affects only the current process.
 
-    The IO managers of Comity keep tables in a temporary folder then, and read them only there.
+    While this context manager is active, Comity's IO managers write tables to a temporary directory, and read only from
+    that directory.
     """
     with tempfile.TemporaryDirectory(prefix="comity-tests-") as folder:
         _folders.append(Path(folder))

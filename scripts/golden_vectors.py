@@ -1,4 +1,4 @@
-"""Compare the golden vectors with what the code writes, or rewrite them: `scripts/vectors [--write]`."""
+"""Check that the golden vectors match what the code generates, or regenerate them with --write."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import golden
 def main() -> int:
     """Compare or rewrite the vectors. Returns 0 if files and code agree."""
     parser = argparse.ArgumentParser(prog="scripts/vectors", description=__doc__)
-    parser.add_argument("--write", action="store_true", help="rewrite the files: a change of the protocol")
+    parser.add_argument(
+        "--write", action="store_true", help="Regenerate the files. Any difference is a protocol change."
+    )
     write = parser.parse_args().write
     problems = golden.differences()
     for problem in problems:
@@ -20,7 +22,8 @@ def main() -> int:
         print(f"tests/vectors: {len(golden.files())} files, {len(problems)} changed")
         return 0
     if problems:
-        print("Records are written in another way than before. If that is meant: scripts/vectors --write")
+        print("The generated records no longer match the golden vectors. If this is intentional, run:")
+        print("    scripts/vectors --write")
     return 1 if problems else 0
 
 

@@ -33,15 +33,17 @@ if TYPE_CHECKING:
 
 _DBT_MATERIALIZATION: Final = "dagster-dbt/materialization_type"
 ASSET_KEY: Final = "comity/asset"
-"""You set it as metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
+"""Asset metadata that you set. Identifies an external asset as a partner's asset by its full ID, `<member>/<path>`."""
 SHARED: Final = "comity/shared"
-"""On a partner's asset: its writer shares it through its node. `partner_assets` sets it."""
+"""Metadata on a partner's asset, set by `partner_assets`. Indicates that the partner shares the asset through its
+node."""
 SET_APART: Final = "comity/set_apart"
-"""For Comity's own use: marks an asset that a trial only reads, under a `comity/asset` that no policy covers."""
+"""Internal. Marks an asset that a development run only reads, and that has been given a `comity/asset` ID that no
+policy covers."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
-"""You set it as metadata of an asset: `True` if its function has an effect that cannot be undone."""
+"""Asset metadata that you set. Use `True` if the asset's function has a side effect that can't be undone."""
 SUBJECT: Final = "comity/subject"
-"""You set it as metadata of an asset: the column that names the person whom a row is about."""
+"""Asset metadata that you set. The column that identifies the person each row is about (the data subject)."""
 PARTITION_EXPR: Final = "partition_expr"
 """Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
 UNTYPED: Final = "string"

@@ -13,7 +13,7 @@ from comity.node.client import ColumnNoteForm
 COLUMN_SCHEMA: Final = "dagster/column_schema"
 COLUMN_LINEAGE: Final = "dagster/column_lineage"
 CLASS_TAG: Final = "comity/data_class"
-"""You set it as a tag of a column in `dagster/column_schema`: a class that the column has beside its other classes."""
+"""A column tag that you set in `dagster/column_schema`. Assigns an additional class to the column."""
 DBT_ID: Final = "dagster_dbt/unique_id"
 """Metadata that `dagster-dbt` gives to each asset: the id of its model, seed, snapshot or source."""
 DBT_MANIFEST: Final = "dagster_dbt/manifest"

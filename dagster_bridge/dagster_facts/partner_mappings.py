@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
 
 PARTITIONING: Final = "comity/partitioning"
-"""On a partner's asset: `unknown` if its writer reports no partitioning, or `truncated` if keys are missing as well."""
+"""Metadata on a partner's asset. `unknown` if the partner doesn't report how the asset is partitioned, or `truncated`
+if some partition keys are also missing."""
 UNKNOWN: Final = "unknown"
 TRUNCATED: Final = "truncated"
 _STRUCTURED_MAPPINGS: Final = (dg.TimeWindowPartitionMapping, dg.MultiPartitionMapping)

@@ -17,7 +17,7 @@ from comity.node.client.problems import first_of
 from comity.protocol.errors import ConfigError
 
 PURPOSE_KEY: Final = "comity/purpose"
-"""You set it as metadata or a tag of an asset, or as a tag of an op, job, schedule or run: the purpose of the work."""
+"""The purpose of the work. You can set it as asset metadata, or as a tag on an asset, op, job, schedule, or run."""
 
 
 @dataclass(frozen=True, slots=True)

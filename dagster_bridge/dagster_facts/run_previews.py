@@ -28,7 +28,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.node_access.preview_choice import PREVIEW, PREVIEW_VARIABLE, parse_preview
 
 PREVIEW_TAG: Final = "comity/preview"
-"""Tag of a run: the preview that all of its steps run in, such as `pr-12`. Re-executions inherit it."""
+"""Run tag. The preview that all of the run's steps execute in, such as `pr-12`. Re-executions inherit this tag."""
 
 
 def tag_ops(definitions: dg.Definitions, preview: str) -> None:

@@ -33,7 +33,7 @@ from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.writing.identifiers import sha256
 
 CONTINUES_TAG: Final = "comity/continues"
-"""Tag of a run that replaces a partly refused run: the id of that run."""
+"""Tag on a run that replaces a partially refused run. The ID of the original run."""
 
 RESUMED_MAX: Final = 100
 """Most earlier executions that are looked at: as many as an intent has attempts."""

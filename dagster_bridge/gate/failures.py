@@ -24,29 +24,33 @@ from comity.steps.course import errors
 from comity.steps.tables.formats import as_sentence
 
 OUTCOME: Final = "comity/outcome"
-"""On a materialization or failure: `execute`, `restrict`, `refuse`, `defer`, `held` or `unavailable`. As the launch
-gate's tag of a run: the lowest outcome of its steps, or `failed` if a permitted step failed in its own code."""
+"""Materialization or failure metadata. The step's outcome: `execute`, `restrict`, `refuse`, `defer`, `held`, or
+`unavailable`. The launch gate also sets this as a run tag, which contains the worst outcome among the run's steps. In
+the tag, `failed` means that a permitted step failed in its own code."""
 INTENT: Final = "comity/intent"
-"""On a materialization, a failure or a held run: the id of the intent, for `comity why`."""
+"""Materialization or failure metadata, and a tag on paused runs. The ID of the intent, which you can pass to
+`comity why`."""
 CAUSES: Final = "comity/causes"
-"""On a failure: the reasons, as a list of `{code, parameters, rule, message}`."""
+"""Failure metadata. The reasons for the failure, as a list of `{code, parameters, rule, message}` objects."""
 NEEDS: Final = "comity/needs"
-"""On a failure: the missing things, in the form of `comity/causes`. As the tag of a held run: the same in words."""
+"""Failure metadata. The unmet requirements, in the same format as `comity/causes`. On a paused run, a tag with this
+name describes the requirements in plain text."""
 VOTES: Final = "comity/votes"
-"""On a failure: each member's vote, or `silent`."""
+"""Failure metadata. Each member's vote, or `silent` if the member didn't respond."""
 
 Metadata: TypeAlias = dict[str, dg.MetadataValue[Any]]
 
 
 class GovernanceFailure(dg.Failure):
-    """The base class of the failures with which Comity stops a step.
+    """The base class for Dagster failures that are raised when Comity stops a step.
 
-    A step's retry policy does not repeat a decision, because asking again at once changes nothing. A later run of
-    the same step of the same job goes on with the same intent, if its inputs are the same.
+    A step's retry policy doesn't retry a step that was stopped by a decision, because an immediate retry would have the
+    same result. A later run of the same step in the same job resumes the same intent, as long as its inputs haven't
+    changed.
 
     Attributes:
-        local: whether the step's own process has refused it. The node does not know of the refusal yet.
-        retryable: whether the same step may pass later, as after an approval or an outage.
+        local: Whether the step was refused by its own process, in which case the node doesn't know about it yet.
+        retryable: Whether the step may succeed later, such as after an approval or an outage.
     """
 
     local = False
@@ -81,30 +85,40 @@ def _project_frames(trace: TracebackType | None) -> TracebackType | None:
 
 
 class StepRefused(GovernanceFailure):
-    """The step is not permitted. The causes say why."""
+    """The step is not permitted. The `comity/causes` metadata lists the reasons."""
 
 
 class StepDeferred(GovernanceFailure):
-    """Something is missing, or too few members were reachable. The needs say what would help."""
+    """A requirement hasn't been met, or too few members were reachable.
+
+    The `comity/needs` metadata lists what would unblock the step.
+    """
 
 
 class ReadRefused(GovernanceFailure):
-    """An input does not match its record, or has none. The step's function did not get it.
+    """An input has no record or doesn't match its record, so it was not passed to the step's function.
 
-    The metadata `comity/input`, `comity/partition` and `comity/digest` name the input and the SHA-256 that was found.
+    The `comity/input` and `comity/partition` metadata identify the input, and `comity/digest` contains the SHA-256 hash
+    of the data that was found.
     """
 
 
 class InputMissing(GovernanceFailure):
-    """An input has no version, or its file is missing. It may still be made, so a retry policy may repeat the step."""
+    """An input has no version, or the input's file is missing.
+
+    The input may still be materialized, so the step's retry policy is allowed to retry the step.
+    """
 
 
 class WriteRefused(GovernanceFailure):
-    """An output cannot be held to its permit, or its store refuses it. Comity's stores keep the previous version."""
+    """An output can't be made to comply with its permit, or its store rejected it.
+
+    If you use one of Comity's stores, the previous version remains in place.
+    """
 
 
 class NodeUnavailable(GovernanceFailure):
-    """The node gave no answer. That says nothing about the step, so a retry policy may repeat it."""
+    """The node didn't respond. This doesn't mean that the step was refused, so its retry policy may retry it."""
 
 
 def term_values(terms: Sequence[TermForm]) -> list[dict[str, object]]:

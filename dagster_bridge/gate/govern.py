@@ -85,30 +85,30 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     unbound_writes: Writes = "recorded",
     preview_writes: PreviewWrites = "refuse",
 ) -> dg.Definitions:
-    """Put a gate before every step of these definitions, however a run is started, and return them.
+    """Return the definitions with a policy check added before every step, regardless of how a run is launched.
 
     Args:
-        definitions: all definitions of the code location. Their ops are changed in place, so call this function last.
-        home: the node directory; otherwise `COMITY_HOME`, the variables of a worker, or a local node.
-        socket: the node's socket, if you cannot read the node directory. Give `token` with it.
-        token: the content of `tokens/bridge` in the node directory.
-        purpose: the purpose of steps whose assets and run name none (`comity/purpose`); otherwise the node's.
-        credential: the id of an automation credential that the node's key holds, or a preview; otherwise the node's.
-        requester: signs a launch ticket for each run, so that runs act for a person or an agent.
-        ticket: a file with a signed launch ticket, instead of a requester; otherwise `COMITY_TICKET`.
-        location: the name of the code location in the records; otherwise Dagster's own.
-        revision: the commit of the code, for the records.
-        code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
-        wait_max_s: how long a step waits for its decision, and its results for a node that is down; at most an hour.
-        data: locations as in the metadata `comity/data`, by asset pattern: `{"raw/*": "lake/{partition}.parquet"}`.
-        unbound_reads: whether a step may use data that nobody can verify. `"declared"`: only if it does not load them.
-            `"refuse"`: never. `"allow"`: always, and data that your own IO managers load are not verified either.
-        unbound_writes: whether a step may write data without a content hash. `"recorded"`: if a record can say so.
-            `"refuse"`: never. `"allow"`: even without a record.
+        definitions: All of the code location's definitions. Their ops are modified in place, so call `govern` last.
+        home: The node directory. Defaults to `COMITY_HOME`, a worker's environment variables, or a local node.
+        socket: The path to the node's socket, for use if you can't read the node directory. Requires `token`.
+        token: The contents of the `tokens/bridge` file in the node directory.
+        purpose: The purpose to use if neither the asset nor the run sets `comity/purpose`. Defaults to the node's.
+        credential: A preview, or the ID of an automation credential issued to the node's key. Defaults to the node's.
+        requester: Signs a launch ticket for each run, so that runs act on behalf of a person or an agent.
+        ticket: The path to a signed launch ticket, to use instead of `requester`. Defaults to `COMITY_TICKET`.
+        location: The code location's name in the records. Defaults to its name in Dagster.
+        revision: The commit that the code comes from, which is included in the records.
+        code_root: The directory of Python files to hash as the step's code. Defaults to the caller's top-level package.
+        wait_max_s: Seconds to wait for a decision, or for an offline node to record a result. The maximum is 3,600.
+        data: A dict that maps asset patterns to `comity/data` locations, as in `{"raw/*": "lake/{partition}.parquet"}`.
+        unbound_reads: When a step may use data that can't be verified: `"declared"` (only if the step doesn't load it),
+            `"refuse"` (never), or `"allow"` (always, which also skips verifying data loaded by your own IO managers).
+        unbound_writes: When a step may write data without a content hash: `"recorded"` (only if a record can state that
+            there is no hash), `"refuse"` (never), or `"allow"` (always, even without a record).
         preview_writes: `"allow"` lets previews write with your own IO managers. Use it only with separate stores.
 
     Raises:
-        ConfigError: an option is wrong, code or environment cannot be measured, or an op cannot be governed.
+        ConfigError: An argument is invalid, the code or environment can't be measured, or an op can't be governed.
     """
     _check_definitions(definitions)
     _check_options(socket, token, credential, requester, ticket)

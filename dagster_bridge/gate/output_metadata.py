@@ -17,20 +17,21 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.course.withheld_messages import withheld_sentences
 
 RECORD: Final = "comity/record"
-"""On a materialization: the id of its signed record. If the step wrote several partitions, the ids by partition."""
+"""Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several
+partitions."""
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
-"""On a materialization: the columns that were dropped."""
+"""Materialization metadata. The columns that Comity dropped."""
 ROWS_WITHHELD: Final = "comity/rows_withheld"
-"""On a materialization: the number of rows that were filtered out. `comity withheld` lists them."""
+"""Materialization metadata. The number of rows that Comity filtered out. Run `comity withheld` to list them."""
 ENFORCEMENT: Final = "comity/enforcement"
-"""On a materialization of a `comity.Table`: `applied` if Comity has applied the permit, and `checked` if the function
-has written the table, and Comity has only checked it."""
+"""Materialization metadata for a `comity.Table`. `applied` if Comity applied the permit, or `checked` if your function
+wrote the table and Comity only checked it."""
 WILDCARD: Final = "comity/published_by_wildcard"
-"""On a materialization: the wildcard in `publish` by which the asset was copied for partners."""
+"""Materialization metadata. The wildcard pattern in `publish` that caused the asset to be copied to partners."""
 DATA_CLASSES: Final = "comity/published_data_classes"
-"""On a materialization: the data classes of an asset that a wildcard has published."""
+"""Materialization metadata. The data classes of an asset that was published because it matched a wildcard."""
 NOT_COPIED: Final = "comity/not_copied"
-"""On a materialization: the reasons for which some or all partners get no copy."""
+"""Materialization metadata. The reasons why some or all partners didn't receive a copy."""
 
 
 def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:

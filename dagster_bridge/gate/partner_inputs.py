@@ -17,7 +17,8 @@ from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, place_
 from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING
 
 UNAVAILABLE: Final = "comity/unavailable"
-"""On a partner's asset: why steps could not read it, or one of its partitions, when the definitions were loaded."""
+"""Metadata on a partner's asset. The reason why steps couldn't read the asset, or one of its partitions, at the time
+the definitions were loaded."""
 _NOT_LISTED: Final = (
     "partner_assets() did not list it. Check that the asset key is correct, and that the partner has shared"
     " and materialized the asset"

@@ -16,22 +16,27 @@ from comity.steps.storage.duckdb.store import DuckDB
 
 
 class GovernedDuckDBIOManager(GovernedIOManager):
-    """Keeps tables in one DuckDB database file. Each asset is a view under its own name that shows the current version.
+    """An IO manager that stores tables in a single DuckDB database file.
 
-    The asset `reports/daily` is the view `daily` in the schema `reports`. The view joins up to 1,000 partitions of
-    equal types, with their keys in `comity_partition`. Nobody verifies what you read from it. Do not change
-    `comity.versions` or the tables in `comity_versions`, which hold the records and the rows.
+    Each asset is exposed as a view that shows its current version. For example, the asset `reports/daily` is the view
+    `daily` in the schema `reports`. The view combines up to 1,000 partitions that have the same column types, and its
+    `comity_partition` column contains the partition key.
 
-    - DuckDB lets one process write at a time, and no other read meanwhile. Raise `busy_max_s` for large tables.
-    - DuckDB 1 cannot open a file that DuckDB 2 has created. An existing file keeps its version.
-    - Names of assets or columns that differ only in letter case are errors.
-    - The file cannot have the name of a schema: `study.duckdb` cannot keep `study/daily`, and `comity.duckdb` is never
-      allowed.
-    - The partitions of a run are written in groups of at most 100, or about 64 MB. If one is refused, earlier groups
-      stay written.
+    Comity doesn't verify data that you read directly from a view. Don't modify `comity.versions`, which stores the
+    records, or the tables in `comity_versions`, which store the rows.
 
-    Partners exchange files, so use `GovernedFilesIOManager` for their assets and for those that you publish. An asset
-    that no policy covers is kept in the same way, but has no records. `partition_expr` works as with files.
+    - While one process is writing to a DuckDB file, no other process can read or write it. If your tables are large,
+      increase `busy_max_s`.
+    - DuckDB 1 can't open a file that was created by DuckDB 2. An existing file keeps its storage version.
+    - Asset or column names that differ only in case cause an error.
+    - The file can't have the same name as a schema. For example, `study.duckdb` can't store `study/daily`, and the name
+      `comity.duckdb` is never allowed.
+    - A run's partitions are written in batches of up to 100 partitions or about 64 MB. If a partition is refused, the
+      earlier batches remain written.
+
+    Data is exchanged with partners as files, so use `GovernedFilesIOManager` for partners' assets and for the assets
+    that you publish. An asset that no policy covers is stored like any other, but has no records. The `partition_expr`
+    metadata key works the same way as with `GovernedFilesIOManager`.
     """
 
     database: str = Field(description="Path to the database file, on a local or mounted file system.")

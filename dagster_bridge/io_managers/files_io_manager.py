@@ -25,21 +25,25 @@ log = logging.getLogger("comity.dagster_bridge")
 
 
 class GovernedFilesIOManager(GovernedIOManager):
-    """Keeps tables as Parquet or CSV files in your own folder, and exchanges copies with partners.
+    """An IO manager that stores tables as Parquet or CSV files in a directory, and exchanges copies with partners.
 
-        BASE/ASSET[/partition=KEY].parquet              your own tables
-        EXCHANGE/MEMBER/ASSET[/partition=KEY].parquet   copies for and from partners, in a folder
-        FILE.comity                                     the records that vouch for a file
-        .next/, .versions/, .apart/                     staged, earlier and separate versions
-        .intermediate/                                  whole values between the ops of a graph
+    It uses the following layout:
 
-    A partner's asset is an external asset whose metadata name it, as `partner_assets()` returns them. It is read from
-    the exchange. An asset that no policy covers is kept as a plain file. Copies in an exchange folder are readable by
-    every user of the machine. If you change a file's permissions, later versions keep them.
+        BASE/ASSET[/partition=KEY].parquet              your organization's tables
+        EXCHANGE/MEMBER/ASSET[/partition=KEY].parquet   copies to and from partners, in an exchange directory
+        FILE.comity                                     the signed records for a file
+        .next/, .versions/, .apart/                     staged, previous, and non-production versions
+        .intermediate/                                  unfiltered values passed between the ops of a graph
 
-    The metadata `partition_expr` of an asset is a column, or a dict with a column for each dimension. If DuckDB is
-    installed, it can also be an SQL expression, which splits tables and is not checked later. A time without a zone is
-    a local time of the partitions.
+    To read a partner's asset from the exchange, declare it as an external asset whose metadata contains its ID, as
+    `partner_assets()` does. An asset that no policy covers is stored as a regular file.
+
+    Copies in an exchange directory are readable by every user on the machine. If you change a file's permissions, later
+    versions of the file keep those permissions.
+
+    An asset's `partition_expr` metadata specifies its partition column, or a dict with one column per partition
+    dimension. If DuckDB is installed, you can also use a SQL expression, which is used to split the table but is not
+    checked afterward. Timestamps without a time zone are interpreted in the time zone of the partitions definition.
     """
 
     base: str = Field(

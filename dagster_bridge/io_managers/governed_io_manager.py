@@ -76,7 +76,7 @@ from comity.steps.tables.formats import UnwritableError
 C = TypeVar("C")
 
 KEY_OF: Final = "comity/key_of"
-"""Gives the keys of sealed files to a read outside of a run, such as that for an agent's extract."""
+"""Internal. Provides the keys for sealed files when data is read outside of a run, such as for an agent's query."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,11 +40,12 @@ if TYPE_CHECKING:
     from comity.steps.pooling.asking import Outcome, PoolRequest
 
 QUESTION: Final = "comity/question"
-"""On a materialization of a pooled asset: the id of its question."""
+"""Materialization metadata for a pooled asset. The ID of the pooled query."""
 SITES: Final = "comity/sites"
-"""On a materialization or failure of a pooled asset: the state of each site, such as `answered` or `waits`."""
+"""Materialization or failure metadata for a pooled asset. The status of each site, such as `answered` or `waits`."""
 CUTS: Final = "comity/cuts"
-"""On a materialization of a pooled asset: the day of each site's data cut, or null if it has made none."""
+"""Materialization metadata for a pooled asset. The date of each site's data cut, or null if the site has no data
+cut."""
 
 _OPTIONS: Final = (
     "automation_condition", "code_version", "deps", "description", "group_name", "key_prefix", "kinds", "metadata",
@@ -65,25 +66,30 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     io_manager_key: str = "io_manager",
     **options: Any,
 ) -> dg.AssetsDefinition:
-    """An asset with the pooled answer to one question. The sites are among its owners, and those of later assets.
+    """Create an asset that contains the result of a pooled query.
 
-    Pass it through `govern` with your other assets. If an answer is missing, the step fails with `StepDeferred`, and a
-    retry collects what has arrived since. The step is refused in a preview, on a local node, and under a launch ticket.
+    The sites that respond become owners of this asset and of everything downstream of it. Pass the asset to `govern`
+    along with your other assets.
+
+    If a site hasn't responded, the step fails with `StepDeferred`, and a retry collects any responses that have arrived
+    since. The step is refused if it runs in a preview, on a local node, or with a launch ticket.
 
     Args:
-        name: the name of the asset.
-        sql: one SELECT on one offered table.
-        sites: the members to ask; by default all that offer the table. Dagster's graph shows named sites upstream.
-        partial: whether to pool without the sites that give no answer. No figure is exact then.
-        by_site: whether each site's own figures are rows, too.
-        purpose: the purpose of the question; otherwise that of the run, of `govern`, or of the node.
-        coalition: the name of the coalition, if several have the table.
-        wait_max_s: the seconds to wait for sites that wait or are offline; otherwise as in `govern`.
-        io_manager_key: the key of a `GovernedFilesIOManager` or a `GovernedDuckDBIOManager`.
-        options: options of `dg.asset`, such as `group_name` and `retry_policy`. Inputs and partitions are refused.
+        name: The name of the asset.
+        sql: A single SELECT statement on one offered table.
+        sites: The members to query. Defaults to all members that offer the table. Sites that you list here appear as
+            upstream dependencies in Dagster's asset graph.
+        partial: Whether to continue without the sites that don't respond. If a site is missing, no aggregate is exact.
+        by_site: Whether to also include rows with each site's own aggregates.
+        purpose: The query's purpose. Defaults to the purpose set by the run, by `govern`, or by the node.
+        coalition: The name of the coalition to query, if more than one defines the table.
+        wait_max_s: How many seconds to wait for pending or offline sites. Defaults to the value passed to `govern`.
+        io_manager_key: The key of a `GovernedFilesIOManager` or a `GovernedDuckDBIOManager`.
+        options: Additional arguments for `dg.asset`, such as `group_name` and `retry_policy`. Inputs and partitions are
+            not supported.
 
     Raises:
-        ConfigError: an option is wrong.
+        ConfigError: An argument is invalid.
     """
     if isinstance(sites, str):
         raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")

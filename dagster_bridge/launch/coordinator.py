@@ -74,7 +74,10 @@ STARTING_MAX: Final = 256
 
 
 class GovernedRunCoordinator(dg.QueuedRunCoordinator):
-    """Dagster's queue, which also holds the runs that wait for a decision. It takes the same configuration."""
+    """A queued run coordinator that also pauses runs while they wait for a decision.
+
+    It accepts the same configuration as Dagster's `QueuedRunCoordinator`.
+    """
 
     holds_governed_runs: Final = True
     """Tells the launcher that this queue releases held runs."""

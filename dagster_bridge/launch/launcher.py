@@ -118,9 +118,9 @@ _INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLau
 
 
 class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
-    """Puts the node's decision before every run, and wraps any launcher.
+    """A run launcher that requests a decision from the node before each run starts. It can wrap any other launcher.
 
-    In `dagster.yaml`:
+    Configure it in `dagster.yaml`:
 
         run_coordinator: {module: comity.dagster_bridge, class: GovernedRunCoordinator}
         run_launcher:
@@ -129,16 +129,18 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
           config:
             inner: {module: dagster_k8s, class: K8sRunLauncher, config: {...}}
 
-    Executors such as `k8s_job_executor` find the settings of the inner launcher. Without `GovernedRunCoordinator`, a
-    run that would be held fails instead, and says what it needs. With the coordinator, a run whose launch was
-    interrupted returns to the queue after a minute.
+    Executors such as `k8s_job_executor` can still read the inner launcher's settings.
+
+    If you don't use `GovernedRunCoordinator`, a run that would have been paused fails instead and reports what it
+    needs. If you do use the coordinator, a run whose launch was interrupted returns to the queue after one minute.
 
     Args:
-        inner: the launcher for permitted runs; otherwise Dagster's `DefaultRunLauncher`.
-        home: the node directory; otherwise the node that the environment names.
-        hold_max_s: the seconds for which a run may be held before it is ended; otherwise a week.
-        start_max_s: the seconds in which a run must begin after the inner launcher got it; otherwise ten minutes. The
-            run then fails, if the inner launcher cannot report its state or does not find it.
+        inner: The launcher to use for permitted runs. Defaults to Dagster's `DefaultRunLauncher`.
+        home: The node directory. Defaults to the node specified by environment variables.
+        hold_max_s: The maximum number of seconds that a run may be paused before it is stopped. Defaults to one week.
+        start_max_s: The maximum number of seconds that a run may take to start after it is passed to the inner
+            launcher. After that, the run fails if the inner launcher can't find it or can't report its status. Defaults
+            to ten minutes.
     """
 
     def __init__(

@@ -19,26 +19,26 @@ from comity.node.client import ExplainAnswer, StepAnswer
 from comity.steps.course.asking import UNDECIDED
 
 HOLD_TAG: Final = "comity/hold"
-"""Tag of a run: `held` while it waits for a decision, and `released` afterwards."""
+"""Run tag. `held` while the run is paused and waiting for a decision, and `released` afterward."""
 HELD: Final = "held"
 RELEASED: Final = "released"
 """Dagster can overwrite a tag, but cannot remove it. So a run that no longer waits is tagged as released."""
 HELD_SINCE_TAG: Final = "comity/held_since"
-"""Tag of a held run: the time of its first hold, in UTC."""
+"""Tag on a paused run. The time at which the run was first paused, in UTC."""
 ASKED_AT_TAG: Final = "comity/asked_at"
-"""Tag of a run, for Comity's own use: the last time at which the node was asked for it."""
+"""Internal run tag. The last time that a decision on the run was requested from the node."""
 PERMITTED: Final = "permitted"
 NO_NEEDS: Final = "nothing any more"
 NOT_HELD: Final = "not held any more"
 REASON_TAG: Final = "comity/reason"
-"""Tag of a run: the codes of the causes for which it is held, restricted or refused."""
+"""Run tag. The cause codes that explain why the run is paused, restricted, or refused."""
 LAUNCH_TAG: Final = "comity/launch"
-"""Tag of a run, for Comity's own use: the progress of its launch, so that an interrupted launch can go on."""
+"""Internal run tag. Tracks the progress of the launch, so that an interrupted launch can be resumed."""
 NARROWED_TAG: Final = "comity/narrowed_to"
-"""Tag of a partly refused run: the first 24 runs that replace it."""
+"""Tag on a partially refused run. The first 24 runs that replace it."""
 
 EQUAL_RUN_TAG: Final = "comity/equal_run"
-"""Tag of a run: the other run that asks for the same and goes first."""
+"""Run tag. The ID of an identical run that will start before this run."""
 
 _Row: TypeAlias = tuple[str, ...]
 CLOCKS_DIFFER_S: Final = 60

@@ -66,35 +66,38 @@ def partner_assets(
     io_manager_key: str = "io_manager",
     group_name: str = "partners",
 ) -> list[dg.AssetSpec]:
-    """External assets for everything that partners share or publish, keyed `<member>/<path>`, partitions included.
+    """Return an external asset, keyed `<member>/<path>`, for each asset that your partners share or publish.
 
-    A shared asset (`comity share`) is listed from its first version on, and needs no option and no IO manager.
-    An asset is published if it is in the exchange with its records. A shared asset has its writer's partitions
-    definition. If the writer reports none, the existing keys become static partitions.
+    An asset that a partner shares with `comity share` is listed as soon as it has a version, and requires no options or
+    IO manager. It uses the partner's partitions definition or, if the partner doesn't report one, static partitions for
+    the existing keys. An asset counts as published if it is in the exchange along with its records.
 
-    An asset stays listed after a failed check, an invalidation, or a stopped share, with the reason in the metadata
-    `comity/unavailable`. Assets that Dagster rejects are omitted with a warning, and `govern` adds stand-ins for them.
+    If an asset fails a check, is invalidated, or is no longer shared, it remains listed, and its `comity/unavailable`
+    metadata gives the reason. Assets that Dagster rejects are omitted with a warning, and `govern` adds placeholders
+    for them.
 
-    A developer's local node has no partners. The list is empty then, and `govern` adds stand-ins that read samples.
+    A local development node has no partners, so the list is empty and `govern` adds placeholders that read sample data.
 
-    While the node is down, the function returns the assets of its last answer. Data are verified when they are read.
-    The node lists at most 2,000 versions of each partner, also for `partner_sensor`. The `comity/` metadata of each
-    asset describe its newest version. To declare one asset without this function, write
+    While the node is down, this function returns the assets from the node's last response. Data is verified when it is
+    read. The node lists up to 2,000 versions per partner, a limit that also applies to `partner_sensor`.
+
+    Each asset's `comity/` metadata describes its latest version. To declare a single asset without this function, use
     `dg.AssetSpec("clinic_export", metadata={"comity/asset": "clinic.example/partner_export"})`.
 
     Args:
-        home: the node directory; otherwise the node that the environment names.
-        exchange: the location that is shared with partners, or a dict of locations by member, as the IO manager has
-            it. Without it, all assets are listed whose lineage the node holds, published or not. Only shared assets
-            then show their columns.
-        exchange_options: options of fsspec, as the IO manager has them.
-        client: a client of the node, instead of `home`.
-        io_manager_key: the IO manager that reads published assets; it must verify (GovernedFilesIOManager).
-        group_name: the asset group that they appear in.
+        home: The node directory. Defaults to the node specified by environment variables.
+        exchange: The location that you share with partners, or a dict that maps each member to a location. Use the same
+            value as in your IO manager. If omitted, the function lists every asset whose lineage the node has, even
+            unpublished ones, and shows columns only for shared assets.
+        exchange_options: The fsspec options for the exchange. Use the same value as in your IO manager.
+        client: A client for the node, to use instead of `home`.
+        io_manager_key: The key of the IO manager that reads published assets. It must verify the data that it reads, as
+            `GovernedFilesIOManager` does.
+        group_name: The asset group to put the assets in.
 
     Raises:
-        ConfigError: no node is named, or `exchange` is no location.
-        NodeError: the node gives no answer, and has given none before.
+        ConfigError: No node is configured, or `exchange` is not a valid location.
+        NodeError: The node didn't respond, and there is no earlier response to fall back on.
     """
     if in_test() or (not home and client is None and is_local(notebook=_called_by_notebook())):
         return []

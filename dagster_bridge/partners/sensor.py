@@ -34,7 +34,8 @@ EVENTS_MAX: Final = 500
 PARTITIONS_MAX: Final = 10_000
 """Most partitions that are watched: as many as an intent can make. If there are more, the first by name are watched."""
 VERSIONS_TAG: Final = "comity/partner_versions"
-"""Tag of a run of `partner_sensor`: the versions that caused it. It proves nothing: the run verifies its inputs."""
+"""Tag on a run requested by `partner_sensor`. The versions that triggered the run. This tag is informational only,
+because the run verifies its own inputs."""
 _NO_PARTNERS: Final = (
     "A local node has no partners. To watch partner assets, set COMITY_HOME to your organization's node"
     " directory."
@@ -61,29 +62,29 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     default_status: dg.DefaultSensorStatus = dg.DefaultSensorStatus.STOPPED,
     description: str | None = None,
 ) -> dg.SensorDefinition:
-    """A sensor that requests a run when every watched asset exists, and again when one has a new version.
+    """Create a sensor that requests a run once all watched assets exist, and whenever any of them has a new version.
 
-    The sensor looks at the records that the organization's own node has verified, not at files. If a version was rolled
-    back, the version before it counts. Partitions are mapped as the target's inputs map them, so a monthly target runs
-    once all of the month's days exist. A watched asset without partitions counts for all partitions of the other
-    watched assets. No run is requested twice, because the run key is derived from the new and the previous versions.
+    The sensor polls the records that your node has verified, rather than files. If a version is rolled back, the sensor
+    uses the previous version. It follows the partition mappings of the target's inputs, so a monthly target runs once
+    every day of the month exists. An unpartitioned watched asset applies to all partitions of the other watched assets.
+    The run key is derived from the new and previous versions, so the same run is never requested twice.
 
-    Without `target` and `job`, the sensor reports each new version to Dagster as a materialization instead. Automation
-    conditions and asset sensors then react to partners' assets as they do to your own.
+    If you omit both `target` and `job`, the sensor reports each new version to Dagster as a materialization instead.
+    Automation conditions and asset sensors then react to partners' assets just as they do to your own.
 
     Args:
-        name: the sensor's name in Dagster.
-        watch: asset ids of partners, such as `clinic.example/partner_export`; at least one.
-        target: the work of its runs, as for `dagster.SensorDefinition`: a job, assets, or a selection.
-        job: the job that it runs, in place of `target`.
-        home: the node directory; otherwise the node that the environment names when the sensor looks.
-        exchange: the location shared with partners, or a dict of locations by member. If it is given, only assets that
-            are shared, or published there, count.
-        exchange_options: options of fsspec, as the IO manager has them.
-        client: a client of the node, instead of `home`.
+        name: The sensor's name in Dagster.
+        watch: The IDs of one or more partner assets, such as `clinic.example/partner_export`.
+        target: The job, assets, or asset selection to run, as in `dagster.SensorDefinition`.
+        job: The job to run, as an alternative to `target`.
+        home: The node directory. Defaults to the node specified by environment variables when the sensor is evaluated.
+        exchange: The location that you share with partners, or a dict that maps each member to a location. If set, the
+            sensor considers only assets that are published there or shared with `comity share`.
+        exchange_options: The fsspec options for the exchange. Use the same value as in your IO manager.
+        client: A client for the node, to use instead of `home`.
 
     Raises:
-        ConfigError: `watch` is empty or names something that is not a partner's asset, or `exchange` is no location.
+        ConfigError: `watch` is empty or includes something other than a partner's asset, or `exchange` is invalid.
     """
     # A developer may not have the keys of the exchange.
     local = not home and client is None and is_local()

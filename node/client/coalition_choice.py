@@ -12,7 +12,7 @@ from comity.protocol.errors import ConfigError
 COALITION: Final = "Comity-Coalition"
 """The header of a request that names a coalition, by its name in percent-encoding or by its id."""
 COALITION_VARIABLE: Final = "COMITY_COALITION"
-"""Environment variable: the name or id of the coalition to use, if the node has several."""
+"""Environment variable: the name or ID of the coalition to use if the node belongs to more than one."""
 UNDECIDED: Final = "coalition_missing"
 UNKNOWN: Final = "not_a_member"
 COALITIONS_MAX: Final = 64

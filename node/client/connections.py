@@ -30,14 +30,15 @@ from comity.node.host.process_lock import has_process
 from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"
-"""Environment variable: the node's address, for a worker. `comity worker issue` prints it."""
+"""Environment variable: the address of the node that a worker connects to, as printed by `comity worker issue`."""
 TOKEN_VARIABLE: Final = "COMITY_TOKEN"  # noqa: S105  # the name of a variable
-"""Environment variable: a worker's token. `comity worker issue` prints it."""
+"""Environment variable: the token that a worker authenticates with, as printed by `comity worker issue`."""
 CA_VARIABLE: Final = "COMITY_CA"
-"""Environment variable: the certificate by which a worker recognizes its node, as text or the path of a PEM file."""
+"""Environment variable: the certificate that a worker uses to verify its node. Set it to either the certificate's text
+or the path to a PEM file."""
 WORKER_VARIABLES: Final = (NODE_VARIABLE, TOKEN_VARIABLE, CA_VARIABLE)
 HOME_VARIABLE: Final = "COMITY_HOME"
-"""Environment variable: the node directory. Without it, commands use `~/.comity`."""
+"""Environment variable: the node directory. Commands default to `~/.comity`."""
 WORKER_TIMEOUT_S: Final = 90.0
 """The timeout of a worker's request, without the wait that the caller asks for. The largest request then needs half a
 megabit a second."""

@@ -29,7 +29,7 @@ from typing import Final
 from comity.protocol.errors import ConfigError
 
 LOCAL_VARIABLE: Final = "COMITY_LOCAL"
-"""Environment variable: set it to 1 to start a local node for development, if no other node is named."""
+"""Environment variable: set to 1 to start a local development node when no other node is configured."""
 DEV_VARIABLE: Final = "DAGSTER_IS_DEV_CLI"
 """`dagster dev` sets it for all its processes."""
 LAUNCHED_VARIABLE: Final = "DAGSTER_RUN_JOB_NAME"

@@ -48,13 +48,13 @@ ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
 
 
 class ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A class of authority: `[[classes]]` in `taxonomy.toml`.
+    """Authority classes: `[[classes]]` in `taxonomy.toml`.
 
     Attributes:
-        name: The name that credentials carry, and that rules write as `AuthorityClass::"NAME"`.
-        weight: The weight of an intent of this class, in parts per million.
-        issuers: The members that may issue credentials of this class. By default all may.
-        within: A wider class. Rules that name the wider class apply to this one, too.
+        name: The name of the class, as it appears in credentials. Rules refer to it as `AuthorityClass::"NAME"`.
+        weight: The weight (confidence score) of an intent that is submitted under this class, in parts per million.
+        issuers: The members that may issue credentials with this class. Defaults to all members.
+        within: The parent class. Rules that refer to the parent class also apply to this class.
     """
 
     name: ClassName
@@ -95,39 +95,51 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Governed assets: `[[assets]]` in `policy.toml`.
 
     Attributes:
-        pattern: The assets, such as `*/patients` or `clinic.example/exports/**`. The first entry that matches applies.
-        data_class: Their class, which rules write as `DataClass::"NAME"`.
-        keep: The columns that may leave, in any letter case, as in `["ward", "days"]`. The asset has no other column,
-            except those of `keep_personal`, `mask`, `pseudonymize` and `generalize`. `["*"]` lets any column leave
-            that is not personal.
-        keep_personal: Personal columns that may leave as they are. The record gives them the class `personal`.
-        plain: Kept columns that are not personal, whichever name, source or values they have.
-        withhold: Columns that somebody has decided not to keep. `comity policy review` does not ask about them again.
-        harmless: Single addresses or numbers that kept text may have, as in `["help@shop.example"]`. Steps read them
-            from this file, and they are never published.
-        own_writes: Calls by which the asset's code may write or upload data itself, as in `["to_csv"]`, or the key
-            of its IO manager. Steps read them from this file, and then do not warn of them.
-        rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
-        unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
-            default only their writer may. `true` also lets a `comity.Table` have `digest=False`.
-        columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
-            other column is written. A column that only the definition declares has the empty class. Use `keep` for
-            an export.
-        column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are
-            written. `plain` removes names that the entry gets from `[column_classes.DATA_CLASS]`.
-        drop: Columns to leave out, as in `["ssn", "*phone"]`. Here and in the next six keys, `"class:personal"` stands
-            for all columns of a class.
-        mask: Columns with the text or integer that replaces their values, as in `{ email = "hidden" }`. A list of
-            columns gets nulls.
-        pseudonymize: Columns, as in `["patient_id"]`, or with their key: `{ patient_id = "shared" }`.
-        generalize: Columns with `"year"`, `"month"`, `{ first = 2 }` or `{ step = 10 }`.
-        without_listed: A column with the list whose people are left out, as in `{ patient_id = "withdrawals" }`, or
-            with `{ list = "withdrawals", within_days = 30 }`.
-        only_listed: Likewise, with the list whose people stay.
-        without_flagged: Columns whose marked rows are left out.
-        min_group: The least size of a group, as in `{ by = ["ward", "sex"], size = 5 }`. With
-            `distinct = "patient_id"` it counts persons.
-        min_count: Columns of counts, each with its least value, as in `{ persons = 5 }`.
+        pattern: The assets that this entry applies to, such as `*/patients` or `clinic.example/exports/**`. If several
+            entries match an asset, the first entry is used.
+        data_class: The data class of these assets. Rules refer to it as `DataClass::"NAME"`.
+        keep: The allowlist of columns that may be exported, such as `["ward", "days"]`. Names are case-insensitive. All
+            other columns are dropped, unless they are listed in `keep_personal`, `mask`, `pseudonymize`, or
+            `generalize`. Use `["*"]` to allow every column that is not personal.
+        keep_personal: Columns that contain personal data but may be exported unchanged. The export's record lists them
+            with the class `personal`.
+        plain: Allowlisted columns that should not be treated as personal data, regardless of their names, sources, or
+            values.
+        withhold: Columns that you have decided not to export. `comity policy review` doesn't ask about them again.
+        harmless: Specific addresses or numbers that the PII scan should ignore in allowlisted text columns, such as
+            `["help@shop.example"]`. Steps read this setting directly from the file, and it is never published.
+        own_writes: The functions that the asset's code may call to write or upload data directly, such as `["to_csv"]`,
+            or the key of the asset's IO manager. Steps read this setting directly from the file, and don't warn about
+            these writes.
+        rows_by: The column to group rows by when a `min_group_rows` obligation doesn't specify a column.
+        unbound: Who may read versions that have no content hash: all members (`true`) or no one (`false`). By default,
+            only the organization that wrote a version may read it. Setting this to `true` also allows `digest=False` in
+            a `comity.Table`.
+        columns: The complete, ordered list of the asset's columns, each with its class. If the asset's definition
+            doesn't declare any columns, only these columns are written. A column that is declared in the definition but
+            not listed here has an empty class. For an export, use `keep` instead.
+        column_classes: Classes for individual columns, such as `{ personal = ["email", "*phone"] }`. Unlisted columns
+            are still written. List a name under `plain` to exempt it from the classes that this entry inherits from
+            `[column_classes.DATA_CLASS]`.
+        drop: The columns to remove, such as `["ssn", "*phone"]`. To select all columns of a class, write
+            `"class:personal"`, for example. This syntax also works in the next six keys, from `mask` through
+            `without_flagged`.
+        mask: The columns to mask, each with the string or integer that replaces its values, such as
+            `{ email = "hidden" }`. To replace the values with nulls, provide a list of columns instead.
+        pseudonymize: The columns to pseudonymize, such as `["patient_id"]`. To choose the pseudonym key, use a table
+            such as `{ patient_id = "shared" }`.
+        generalize: The columns to make less precise, each mapped to a method. `"year"` and `"month"` truncate dates,
+            `{ first = 2 }` keeps the first two characters, and `{ step = 10 }` rounds numbers down to a multiple of 10.
+        without_listed: Removes the rows of people who appear in a list asset. Map the ID column to the list, as in
+            `{ patient_id = "withdrawals" }`. In place of the list's name, you can write
+            `{ list = "withdrawals", within_days = 30 }`.
+        only_listed: Keeps only the rows of people who appear in a list asset. The syntax is the same as for
+            `without_listed`.
+        without_flagged: A list of flag columns. A row is removed if any of these flags is set.
+        min_group: Removes groups that are below a minimum size, as in `{ by = ["ward", "sex"], size = 5 }`. Add
+            `distinct = "patient_id"` to count individuals instead of rows.
+        min_count: Removes rows in which a count is below a minimum. Map each count column to its minimum, as in
+            `{ persons = 5 }`.
     """
 
     pattern: str
@@ -159,12 +171,13 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A purpose: `[[purposes]]` in `policy.toml`.
+    """Purposes: `[[purposes]]` in `policy.toml`.
 
     Attributes:
-        name: The name that steps give, and that rules read as `context.purpose`.
-        columns: The columns that the purpose needs. `resource.named` is true for them.
-        ways: The execution modes that serve it: `dry_run`, `sampled`, `isolated`, `staged`. The default is `staged`.
+        name: The name that steps use to declare this purpose. Rules read it from `context.purpose`.
+        columns: The columns that are needed for this purpose. In rules, `resource.named` is true for these columns.
+        ways: The execution modes that this purpose allows: any of `dry_run`, `sampled`, `isolated`, and `staged`.
+            Defaults to `staged`.
     """
 
     name: Code
@@ -173,14 +186,14 @@ class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Data that partners may get copies of: `[[releases]]` in `policy.toml`.
+    """Releases to partners: `[[releases]]` in `policy.toml`.
 
     Attributes:
-        data_class: The class of the data, with the classes within it.
-        recipients: The members that may get copies, or `["*"]` for all.
-        approvals: The classes of authority that have to approve first.
-        each_version: Whether people of the writer's organization approve each version before it is copied. It needs
-            `approvals`, and the data have to be in Comity's store of files.
+        data_class: The data class that partners may receive copies of, including its subclasses.
+        recipients: The members that may receive copies, or `["*"]` for all members.
+        approvals: The authority classes whose approval is required before a partner receives copies.
+        each_version: Whether people in the writing organization must approve each version before it is copied. This
+            requires `approvals`, and the data must be stored with `GovernedFilesIOManager` or `comity.Files`.
     """
 
     data_class: ClassName
@@ -190,15 +203,16 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RecognitionEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A coalition whose quorum may vouch for data: `[[recognises]]` in `policy.toml`.
+    """Recognized coalitions: `[[recognises]]` in `policy.toml`.
 
     Attributes:
-        roots: The path of its roots file, relative to this file. `comity coalition roots` writes it.
-        classes: Your name for each of its data classes and column classes, as in `{ regional = "shared" }`. Data with
-            another class are refused.
-        tier: The highest trust tier that rules see for its data in the carrier's step. The default is 0. Later steps
-            see the tier of the carrier's step, as with any input.
-        until: The day on which the recognition ends, at 00:00 UTC. By default it lasts until you remove the entry.
+        roots: The path to the roots file of the coalition whose vouchers you accept, relative to this file. Use
+            `comity coalition roots` to create a roots file.
+        classes: A table that maps each of the other coalition's data classes and column classes to one of yours, such
+            as `{ regional = "shared" }`. Data with an unmapped class is refused.
+        tier: The highest trust tier that your rules see for the other coalition's data in the step that transfers the
+            data. Defaults to 0. Later steps see the tier of that transferring step, as they do for any other input.
+        until: The date on which the recognition expires, at 00:00 UTC. By default, it lasts until you remove the entry.
     """
 
     roots: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
@@ -225,23 +239,25 @@ class MeasureEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A table that sites may offer for pooled queries: `[[tables]]` in `policy.toml`.
+    """Tables for pooled queries: `[[tables]]` in `policy.toml`.
 
     Attributes:
-        name: The name that questions write after `FROM`.
-        person: The column that identifies a person. Without it, each row counts as a person.
-        keys: The columns to group and filter by, each with its type or all its values, as in
-            `{ ward = "text", sex = ["female", "male"] }`. The types are `text`, `integer`, `float`, `date`, `boolean`
-            and `{ type = "decimal", places = 2 }`.
-        measures: The columns to sum, as in `{ days = "integer" }`. A median needs bins:
-            `{ type = "integer", bins = [0, 10, 100] }`, or `bins = { from = 0, to = 100, step = 5 }`. With
-            `edges = [25, 30]`, questions may compare the measure with these values, as in `bmi >= 30`. A measure has
-            at most 8 edges, and they need the sixth edition.
-        least_group: The fewest persons behind a figure that leaves a site. The default and the minimum is 5.
-        askers: The members that may ask. By default all may.
-        approval: The class of authority that approves each answer at its site.
-        zeros: Whether an answer may show that a group is empty.
-        questions_per_day: The questions of one member that a site answers in a day. The default is 500.
+        name: The table name that queries use in their `FROM` clause.
+        person: The column that identifies an individual. If omitted, each row is treated as a different individual.
+        keys: The columns that queries can group and filter by, each with either its type or a list of all its values,
+            such as `{ ward = "text", sex = ["female", "male"] }`. The supported types are `text`, `integer`, `float`,
+            `date`, `boolean`, and `{ type = "decimal", places = 2 }`.
+        measures: The columns that queries can aggregate, each with its type, such as `{ days = "integer" }`. To support
+            medians, define bins, as in `{ type = "integer", bins = [0, 10, 100] }` or
+            `bins = { from = 0, to = 100, step = 5 }`. To allow conditions such as `bmi >= 30`, list up to 8 thresholds,
+            as in `edges = [25, 30]`. A coalition that was created before Comity 0.5.0 must run
+            `comity coalition upgrade` before it can use `edges`.
+        least_group: The minimum group size: a site sends an aggregate only if it covers at least this many people.
+            Defaults to 5, which is also the lowest allowed value.
+        askers: The members that may submit queries. Defaults to all members.
+        approval: The authority class that must approve each response at the site that sends it.
+        zeros: Whether a site's response may reveal that a group is empty.
+        questions_per_day: The maximum number of queries that a site answers for each member per day. Defaults to 500.
     """
 
     name: Code
@@ -256,30 +272,36 @@ class TableEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A policy: the top level of `policy.toml`.
+    """Top-level keys in `policy.toml`.
 
     Attributes:
-        rules: The path of the Cedar file, relative to this file. Without it, all steps are permitted, and `outgoing`
-            assets lose their `personal` columns.
-        name: The name of the policy. The default is `main`.
-        assets: The governed assets, as `[[assets]]`.
-        closed: The data classes whose assets store nothing until their entry has `keep`, with the classes within
-            them, as in `["outgoing"]`. Write it above the first line in square brackets.
-        column_classes: Classes for the columns of all entries. Write `[column_classes]`, and below it lists such as
-            `personal = ["*email"]`. Lists below `[column_classes.outgoing]` count for that data class, and for the
-            classes within it.
-        harmless: As `harmless` of an entry, for all exports.
-        purposes: The purposes of steps, as `[[purposes]]`. Without `rules`, the default is `operations`, or
-            `research` if the policy has only tables.
-        observers: The members whose failed checks count against assets of others.
-        weight_min: The weight that an intent must reach, in parts per million.
-        observation_weight: The weight that is added for each other member that found the intent or its inputs good.
-        sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
-        releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
-        sealed: The data classes whose versions are encrypted, with the classes within them.
-        recognises: The coalitions whose vouchers count, as `[[recognises]]`.
-        tables: The tables for pooled queries, as `[[tables]]`. Their answers have the data class `answers`, and
-            pooled results `pooled`, unless an entry matches `*/_answers/**` or `*/_pooled/**`.
+        rules: The path to the Cedar file, relative to this file. If omitted, all steps are permitted, and `personal`
+            columns are dropped from `outgoing` assets.
+        name: The name of the policy. Defaults to `main`.
+        assets: The assets that the policy governs, as `[[assets]]` entries.
+        closed: The data classes that are deny-by-default, such as `["outgoing"]`. An asset in one of these classes or
+            their subclasses isn't stored until its entry has a `keep` allowlist. Place this key before the first table
+            header in the file.
+        column_classes: Column classes that apply to every `[[assets]]` entry. Under a `[column_classes]` header, add
+            lists such as `personal = ["*email"]`. Lists under a header such as `[column_classes.outgoing]` apply only
+            to that data class and its subclasses.
+        harmless: Values that the PII scan should ignore in every export. This works like `harmless` in an `[[assets]]`
+            entry.
+        purposes: The purposes that steps can declare, as `[[purposes]]` entries. If `rules` is omitted, this defaults
+            to `operations`, or to `research` if the policy contains only `[[tables]]` entries.
+        observers: The members whose failed checks are accepted as evidence against other members' assets.
+        weight_min: The minimum weight (confidence score) that an intent must reach, in parts per million.
+        observation_weight: The weight that an intent gains for each other member that reports a passing check on the
+            intent or its inputs.
+        sentences: A human-readable explanation for each rule, keyed by the rule's `@id`. Comity shows it as the reason
+            for a decision.
+        releases: The data that partners may receive copies of, as `[[releases]]` entries. If there are no entries, the
+            policy doesn't restrict copies.
+        sealed: The data classes whose versions are encrypted, including their subclasses.
+        recognises: The coalitions whose vouchers you accept, as `[[recognises]]` entries.
+        tables: The tables that sites may offer for pooled queries, as `[[tables]]` entries. Site responses have the
+            data class `answers` and pooled results have the data class `pooled`, unless an `[[assets]]` entry matches
+            `*/_answers/**` or `*/_pooled/**`, respectively.
     """
 
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)] = ""

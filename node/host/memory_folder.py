@@ -10,7 +10,7 @@ from typing import Final
 from comity.protocol.errors import ConfigError
 
 MEMORY_VARIABLE: Final = "COMITY_MEMORY_DIR"
-"""Environment variable: a folder in memory for the plaintext of sealed assets. The default is `/dev/shm`."""
+"""Environment variable: an in-memory directory for the decrypted contents of sealed assets. Defaults to `/dev/shm`."""
 _PRIVATE: Final = 0o700
 
 

@@ -63,7 +63,7 @@ class OrchestratorError(ComityError):
 
 
 class OrchestratorUnreachableError(OrchestratorError):
-    """Dagster's webserver does not answer at all."""
+    """The Dagster webserver didn't respond at all."""
 
     retryable = True
 
@@ -186,11 +186,11 @@ class Webserver:
                 )
 
     def find(self, job: str, location: str = "", repository: str = "") -> Place:
-        """The place of a job.
+        """Find the code location and repository that contain a job.
 
         Raises:
-            ConfigError: the job is in no place, or in several.
-            OrchestratorError: the webserver gives no answer.
+            ConfigError: The job was not found, or was found in more than one repository.
+            OrchestratorError: The webserver didn't respond.
         """
         answer = self.ask(_REPOSITORIES, {}).get("repositoriesOrError")
         listed = self._read(answer, _Repositories, "did not return its code locations")
@@ -251,10 +251,10 @@ class Webserver:
         raise ConfigError(f"{'/'.join(path)} is partitioned, so you must specify --partition. {those}.")
 
     def launch(self, wanted: Launch) -> str:
-        """Launch a run, and return its id.
+        """Launch a run and return its ID.
 
         Raises:
-            OrchestratorError: the webserver gives no answer, or does not launch the run.
+            OrchestratorError: The webserver didn't respond, or didn't launch the run.
         """
         tags = dict(wanted.tags)
         if wanted.partition:
@@ -292,10 +292,10 @@ class Webserver:
         return {}
 
     def state(self, run: str) -> RunState:
-        """The state of a run.
+        """Get a run's status and tags.
 
         Raises:
-            OrchestratorError: the webserver gives no answer, or does not know the run.
+            OrchestratorError: The webserver didn't respond, or the run was not found.
         """
         answer = self.ask(_RUN, {"run": run}).get("runOrError")
         state = self._read(answer, _Run, f"could not find run {run}")

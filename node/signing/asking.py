@@ -207,9 +207,9 @@ TICKET_MINUTES: Final = 10_080
 
 @dataclass(frozen=True, slots=True)
 class TicketWords:
-    """The wanted contents of a launch ticket. Patterns may lack the member's domain.
+    """The contents of a launch ticket to be signed. Asset patterns may omit your organization's domain.
 
-    `domains` are those in which members write assets, if they are known.
+    `domains` lists the domains under which members write assets, if you know them.
     """
 
     run: str
@@ -222,10 +222,10 @@ class TicketWords:
 
 
 def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
-    """Sign a launch ticket for the holder of a credential.
+    """Sign a launch ticket as the holder of a credential.
 
     Raises:
-        ConfigError: a value is not valid.
+        ConfigError: A value in `words` is invalid.
     """
     at = now()
     raw = {

@@ -86,12 +86,13 @@ def passphrase_from(file: Path | None) -> Passphrase:
 
 @dataclass(frozen=True, slots=True)
 class Hand:
-    """The node directory with which a command or a program signs.
+    """A signing context: the node directory that a command or program uses to sign records.
 
     Attributes:
-        asks: the id of the coalition that requests to the node name, in hex. If it is empty, the node chooses.
-        resumes: whether a local node that has ended is started again, also for an operator.
-        places: the keys that were looked up. A device then asks for its PIN once in a command.
+        asks: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node chooses.
+        resumes: Whether to restart a local node that has stopped, even for operator requests.
+        places: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
+            per command.
     """
 
     home: Home
@@ -103,10 +104,10 @@ class Hand:
 
     @classmethod
     def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
-        """Open a node directory. With None, it is the directory that the commands would use, as by `COMITY_HOME`.
+        """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
 
         Raises:
-            Refused: the node directory has no such coalition.
+            Refused: The specified coalition was not found in the node directory.
         """
         is_named = home is not None or HOME_VARIABLE in os.environ
         place, asks = find_home(home, os.environ), ""
@@ -240,10 +241,10 @@ class Hand:
         return path
 
     def holder(self, key: Path, credential: SignedRecord) -> Author:
-        """Return the author that signs for the holder of a credential, with the holder's own key.
+        """Return an `Author` that signs records as the credential's holder, using the holder's private key.
 
         Raises:
-            ConfigError: the key is not the one that the credential names.
+            ConfigError: The key doesn't match the credential.
         """
         from comity.node.home.keystore import author_from_key
 
@@ -260,13 +261,14 @@ class Hand:
         return author
 
     def credential(self, named: str) -> SignedRecord:
-        """A credential, by its file or by its id at the local node, which may be shortened.
+        """Load a credential from a file, or look it up on your node by its full or abbreviated ID.
 
-        After its end it stands for the credential that has renewed it, so people keep using their files.
+        If the credential has expired and has been renewed, this method returns the renewed credential, so that people
+        can keep using their existing files.
 
         Raises:
-            ConfigError: the record is not a credential.
-            NodeError: the node does not answer, or does not know the record.
+            ConfigError: The record is not a credential.
+            NodeError: The node didn't respond, or the record was not found on the node.
         """
         record = self.record(named, "credential")
         return record if now() < credential_body(record).not_after else self._renewal_of(record)

@@ -37,14 +37,15 @@ _OUTAGES: Final = (
 
 
 class StepError(ComityError):
-    """Comity has stopped a step. This base class of the errors of a step can be pickled.
+    """The base class for errors that are raised when Comity stops a step. These errors can be pickled.
 
     Attributes:
-        causes: the reasons. Each has a stable `code`, its `parameters`, its `rule`, and a sentence from `in_words()`.
-        answer: the node's newest answer about the step; None if there is none.
-        is_local: whether this process has stopped the step, so that the node does not know it yet.
-        details: further facts by name, such as the digest of an input that is not admitted.
-        node_error: the error of the request to the node that has stopped the step; None if there is none.
+        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, a `rule`, and an
+            `in_words()` method that returns a human-readable message.
+        answer: The node's most recent response about the step, or None if there is no response.
+        is_local: Whether the step was stopped by its own process, in which case the node doesn't know about it yet.
+        details: Additional information keyed by name, such as the digest of a rejected input.
+        node_error: The error from the node request that caused the step to stop, or None if no request failed.
     """
 
     def __init__(
@@ -70,12 +71,12 @@ class StepError(ComityError):
 
     @property
     def outcome(self) -> str:
-        """`refuse`, `defer`, `held` if too few members are reachable, or `unavailable`."""
+        """The outcome: `refuse`, `defer`, `held` (too few members are reachable), or `unavailable`."""
         return "unavailable"
 
     @property
     def retryable(self) -> bool:  # type: ignore[override]
-        """Whether the same step may pass later, as after an approval or an outage, and has appended no rows."""
+        """Whether a retry may succeed, such as after an approval or an outage. False if rows were already appended."""
         if self.has_appended:
             return False
         if self.node_error is not None and self.node_error.retryable:
@@ -89,31 +90,32 @@ class StepError(ComityError):
 
     @property
     def has_appended(self) -> bool:
-        """Whether a store that keeps its older rows has got the step's rows before the error."""
+        """Whether the step had already appended rows to a store when the error occurred."""
         errors = (self, self.__cause__)
         return any(APPENDED in getattr(error, "__notes__", ()) for error in errors)
 
     @property
     def codes(self) -> list[str]:
-        """The codes of the causes. `comity cause CODE` explains each."""
+        """The cause codes. Run `comity cause CODE` for an explanation of a code."""
         return [cause.code for cause in self.causes]
 
     @property
     def needs(self) -> list[TermForm]:
-        """The things that would help a deferred step, such as an approval."""
+        """The requirements that would unblock a deferred step, such as an approval."""
         return list(self.answer.needs) if self.answer is not None else []
 
     @property
     def intent(self) -> str:
-        """The id of the step's intent, for `comity why`; empty if there is none."""
+        """The ID of the step's intent, which you can pass to `comity why`. Empty if there is no intent."""
         return self.answer.intent if self.answer is not None else ""
 
 
 class StepRefused(StepError):
-    """The step is not permitted. Asking again at once changes nothing.
+    """The step is not permitted. An immediate retry would have the same result.
 
-    `retryable` is true if all causes are temporary: a restore is not confirmed yet, or code, an input or an output was
-    replaced during the step. It is also true if a store is down, full or locked. The outcome is then `unavailable`.
+    `retryable` is true if every cause is temporary, meaning that a restore hasn't been confirmed yet, or that the code,
+    an input, or an output was replaced while the step was running. It is also true if a store is down, full, or locked,
+    in which case the outcome is `unavailable`.
     """
 
     @property
@@ -122,15 +124,18 @@ class StepRefused(StepError):
 
 
 class ReadRefused(StepRefused):
-    """No record vouches for the bytes of an input. They were not parsed."""
+    """An input's contents don't match any record, so the input was not parsed."""
 
 
 class WriteRefused(StepRefused):
-    """An output cannot be kept within its permit, or its store refuses it. Comity's stores keep the old version."""
+    """An output can't be made to comply with its permit, or its store rejected it.
+
+    If you use one of Comity's stores, the previous version remains in place.
+    """
 
 
 class StepDeferred(StepError):
-    """Something is missing, or too few members were reachable. The needs say what would help."""
+    """A requirement hasn't been met, or too few members were reachable. `needs` lists what would unblock the step."""
 
     @property
     def outcome(self) -> str:
@@ -138,11 +143,14 @@ class StepDeferred(StepError):
 
 
 class InputMissing(StepError):
-    """An input has no version that today's policy admits, or its file is missing. A new version may come, so retry."""
+    """An input has no version that the active policy accepts, or the input's file is missing.
+
+    A retry may succeed once a new version of the input has been written.
+    """
 
 
 class NodeUnavailable(StepError):
-    """The node gave no answer. That says nothing about the step, so a retry may help."""
+    """The node didn't respond. This doesn't mean that the step was refused, so a retry may succeed."""
 
 
 def _declared_retry(cause: TermForm) -> bool | None:

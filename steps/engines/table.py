@@ -22,21 +22,24 @@ _DOTTED: Final = re.compile(rf"(?:{_PART.pattern})(?:\.(?:{_PART.pattern}))*")
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table in a database, a warehouse or Spark. Comity writes and checks it there, through your own connection.
+    """A table in a database, a warehouse, or Spark. Comity writes and verifies it in place, using your connection.
 
     Attributes:
-        name: the name as you write it in SQL, such as `analytics.export` or `analytics."Q3.final"`. A tuple gives the
-            exact parts, without quotes. `{name}` stands for the last part of the asset's name.
-        connection: in Dagster, the key of a resource, such as `"warehouse"`. If the resource has its own way to
-            connect, add that attribute or method: `"warehouse.open"`. Anywhere, also an open connection, an engine of
-            SQLAlchemy, a Spark session, or a function that returns one of these or a context manager. Comity closes
-            only context managers. The node never gets the connection.
-        partition_column: the column that tells partitions apart. In Dagster, `partition_expr` also names it.
-        digest: with `False`, records name the columns and no content hash, and no step reads all rows to verify them.
-            The asset's entry in the policy has to allow that with `unbound = true`.
+        name: The table name as you would write it in SQL, such as `analytics.export` or `analytics."Q3.final"`. You can
+            also pass a tuple of the exact name parts, without quotes. The placeholder `{name}` is replaced by the last
+            segment of the asset's name.
+        connection: An open connection, a SQLAlchemy engine, a Spark session, or a function that returns either one of
+            these or a context manager. In Dagster, you can also pass a resource key, such as `"warehouse"`. If the
+            resource connects through a custom attribute or method, append its name, as in `"warehouse.open"`. Comity
+            closes the connection only if it comes from a context manager, and never passes it to the node.
+        partition_column: The column that identifies each row's partition. In Dagster, you can also set this with the
+            `partition_expr` metadata key.
+        digest: Whether to compute a content hash. If `False`, records list the table's columns without a content hash,
+            and steps don't read every row to verify the table. This requires `unbound = true` in the asset's policy
+            entry.
 
     Raises:
-        ConfigError: the name is not that of a table, or the connection is a URL.
+        ConfigError: `name` is not a valid table name, or `connection` is a URL.
     """
 
     name: str | Sequence[str]
@@ -89,15 +92,16 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """A `SELECT` statement whose rows become the new version of an asset that has a `comity.Table`.
+    """A `SELECT` statement whose result becomes the new version of an asset that is stored in a `comity.Table`.
 
-    Comity runs the permitted part of it in the table's engine, and replaces the table's rows in one transaction.
+    Comity applies the permit to the query, runs it in the table's engine, and replaces the table's rows in a single
+    transaction.
 
     Attributes:
-        sql: one statement that only reads, in the engine's own dialect.
+        sql: A single read-only statement in the engine's SQL dialect.
 
     Raises:
-        ConfigError: it is not a string.
+        ConfigError: `sql` is not a string.
     """
 
     sql: str = field(repr=False)

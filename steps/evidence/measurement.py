@@ -48,7 +48,7 @@ LOCK_FILES: Final = (
     "requirements.lock", "requirements.txt",
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
-"""Environment variable: the container image in which a step runs, as `NAME@sha256:HEX`."""
+"""Environment variable: the container image that the step runs in, in the form `NAME@sha256:HEX`."""
 MEASURED_VARIABLE: Final = "COMITY_MEASURED"
 """Passes a measurement on to child processes. Users do not set it."""
 MEASURED_NS_MAX: Final = 300 * 10**9

@@ -61,12 +61,13 @@ FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
 
 
 class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An input of the process.
+    """An input of the command.
 
     Attributes:
-        asset: the asset, spelled as in the policy. A partner's asset begins with the partner's domain.
-        file: the local path of the file, which must not be a symbolic link. Its records lie beside it in `FILE.comity`.
-        partition: the partition of the asset.
+        asset: The asset's name, as it appears in the policy. For a partner's asset, start with the partner's domain.
+        file: The local path to the file, which must not be a symbolic link. The file's records are stored next to it in
+            `FILE.comity`.
+        partition: The partition key.
     """
 
     asset: Named
@@ -80,23 +81,26 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An output of the process. The fields from `separator` on say how to read a CSV file (`CsvSettings`).
+    """An output of the command. `separator` and the fields after it describe how to read a CSV file (`CsvSettings`).
 
     Attributes:
-        asset: one of your own assets, spelled as in the policy.
-        file: the local path at which Comity puts the output. It must not be the file of another asset. Outputs of a
-            preview, and of the execution modes `isolated` and `sampled`, go to `.apart/` beside it.
-        partition: the partition of the asset.
-        format: `parquet`, `csv`, or `file` for bytes that are not a table. A `file` cannot be restricted or sampled.
-            If the permit withholds something, a Parquet file is written anew from its cells.
-        media_type: the media type, such as `application/pdf`. The format `file` requires it.
-        columns: the columns of the output. Others are dropped. By default the policy's list applies, if it has one.
-        versions: the number of earlier versions to keep, in `.versions/` beside the file.
-        external_effect: whether the command has an effect that nothing can undo, such as sending a message. Such a
-            command runs only in the execution mode `staged`.
-        beyond_permit: `restrict` reduces a table that exceeds its permit. `discard` discards it, so the command has to
-            follow `COMITY_PERMITTED` itself. With `discard`, the command does not start if the permit replaces values,
-            has a row filter, or counts groups by a withheld column.
+        asset: The name of one of your organization's assets, as it appears in the policy.
+        file: The local path where Comity saves the output. The file must not belong to another asset. In a preview, and
+            in the `isolated` and `sampled` execution modes, the output is saved in an `.apart/` directory next to this
+            path instead.
+        partition: The partition key.
+        format: `parquet`, `csv`, or `file`. Use `file` for non-tabular data, which can't be restricted or sampled. If
+            the permit withholds any data, Comity rewrites a Parquet file from its cell values.
+        media_type: The media type, such as `application/pdf`. Required if `format` is `file`.
+        columns: The output's columns. Any other columns are dropped. Defaults to the policy's column list, if there is
+            one.
+        versions: The number of previous versions to retain. They are stored in `.versions/` next to the file.
+        external_effect: Whether the command has a side effect that can't be undone, such as sending a message. If true,
+            the command runs only in the `staged` execution mode.
+        beyond_permit: What to do if the table contains more than its permit allows. `restrict` removes the excess data.
+            `discard` discards the whole table, so the command itself must comply with `COMITY_PERMITTED`. With
+            `discard`, the command doesn't start if the permit replaces values, filters rows, or checks the size of
+            groups that are defined by a withheld column.
     """
 
     asset: Named
@@ -138,21 +142,23 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An intent file, with the values of the command line.
+    """The contents of an intent file, combined with the command-line arguments.
 
-    `folder` is the folder of the intent file. Its paths are relative to that. If `home` is empty, the environment names
-    the node. The command line gives the fields of `COMMAND_LINE`.
+    Paths are relative to `folder`, the directory that contains the intent file. If `home` is empty, the node is located
+    through environment variables. The fields listed in `COMMAND_LINE` come from the command line.
 
     Attributes:
-        step: the name of this piece of work. Each run asks once for each step.
-        outputs: 1 to 64 tables `[outputs.NAME]`. A name has lower-case letters, digits and underscores.
-        inputs: at most 64 tables `[inputs.NAME]`.
-        job: the job that the step belongs to, for the records.
-        purpose: the purpose of the work; otherwise the node's purpose.
-        location: the code location, for the records. The node may have a purpose for it.
-        revision: the commit of the code, for the records.
-        code: at most 64 files and folders to measure besides the command line, with at most 10,000 files and 256 MiB.
-        credential: the id of the credential to act under; otherwise the node's. `--credential` takes precedence.
+        step: The name of the step. Within a run, each step requests a decision only once.
+        outputs: Between 1 and 64 `[outputs.NAME]` tables. Names may contain lowercase letters, digits, and underscores.
+        inputs: Up to 64 `[inputs.NAME]` tables.
+        job: The job that the step belongs to, which is included in its records.
+        purpose: The purpose of the step. Defaults to the node's `purpose` setting.
+        location: The name of the code location, which is included in the step's records.
+        revision: The commit that the code comes from, which is included in the step's records.
+        code: Up to 64 files and directories to hash, along with the command line, to identify the step's code. Together
+            they may contain up to 10,000 files and 256 MiB.
+        credential: The ID of the credential to use. Defaults to the node's credential. The `--credential` option
+            overrides this key.
     """
 
     home: Annotated[str, msgspec.Meta(max_length=PATH_MAX)]

@@ -30,9 +30,10 @@ if TYPE_CHECKING:
     from comity.steps.evidence.devices import Device
 
 ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
-"""Environment variable: the device that signs a step's evidence, such as `tpm2`, `snp`, `tdx` or `nitro:PROGRAM`."""
+"""Environment variable: the device that signs a step's attestation evidence, such as `tpm2`, `snp`, `tdx`, or
+`nitro:PROGRAM`."""
 CERTIFICATE_VARIABLE: Final = "COMITY_TPM_CERTIFICATE"
-"""Environment variable: a file with the TPM's endorsement certificate, in DER or PEM."""
+"""Environment variable: the path to the TPM's endorsement certificate, in DER or PEM format."""
 ANSWER_S: Final = 5.0
 """Longest wait for the votes on new evidence."""
 

@@ -21,14 +21,17 @@ from comity.steps.node_access.node_place import NodePlace
 from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
-"""Environment variable: a file that holds a launch ticket for this process's runs."""
+"""Environment variable: the path to a launch ticket that authorizes the runs in this process."""
 TICKET_BYTES_MAX: Final = BODY_BYTES_MAX
 """A ticket names at most 256 asset patterns and 10,000 partitions."""
 
 
 @dataclass(frozen=True, slots=True)
 class TicketFacts:
-    """The content of a launch ticket for a run. `assets` are ids; your own assets lack the member's domain."""
+    """The contents of a run's launch ticket.
+
+    `assets` contains asset IDs. The IDs of your organization's assets don't include its domain.
+    """
 
     run: str
     job: str
@@ -39,10 +42,10 @@ class TicketFacts:
 
 @dataclass(frozen=True, slots=True)
 class Requester:
-    """A person or agent that asks under their own credential.
+    """A person or agent who requests runs under their own credential.
 
-    `credential` is the credential's id. `sign_ticket` returns the bytes of a signed `launch_ticket` record. It is
-    called once for each purpose of a run, in each process.
+    `credential` is the credential's ID. `sign_ticket` is a function that returns a signed `launch_ticket` record as
+    bytes. In each process, it is called once for each purpose in a run.
     """
 
     credential: str

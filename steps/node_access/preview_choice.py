@@ -16,7 +16,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.writing.identifiers import Realm
 
 PREVIEW_VARIABLE: Final = "COMITY_PREVIEW"
-"""Environment variable: the preview in which steps run instead of production, such as `pr-12`."""
+"""Environment variable: the name of a preview environment, such as `pr-12`, to run steps in instead of production."""
 PREVIEW: Final = "preview/"
 IS_BRANCH: Final = "DAGSTER_CLOUD_IS_BRANCH_DEPLOYMENT"
 """Dagster+ sets these variables in each branch deployment. This one is then 1."""

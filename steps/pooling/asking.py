@@ -150,38 +150,40 @@ def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     home: Path | str | None = None,
     credential: str = "",
 ) -> pd.DataFrame:
-    """Ask all sites that offer a table one question, and return the pooled answer.
+    """Send a query to every site that offers a table, and return the pooled result as a DataFrame.
 
     ```python
     wards = comity.pool("SELECT ward, count(*) AS visits, avg(days) FROM visits GROUP BY ALL")
     table_one = comity.pool(describe="visits", by="sex")
     ```
 
-    The frame's `attrs` have the `question`, the `version` of the pooled figures, the `sites`, the `notes`, and
-    as `cuts` the day of each site's data cut, or None.
+    The DataFrame's `attrs` contain `question` (the query's ID), `version` (the ID of the pooled result), `sites`,
+    `notes`, and `cuts` (the date of each site's data cut, or None if the site has no data cut).
 
     Args:
-        sql: one SELECT on one table. With DESCRIBE before it, it asks for a Table 1.
-        describe: the table for a Table 1, instead of `sql`. The frame then has a row for each figure.
-        by: the key by which a Table 1 is grouped.
-        columns: the columns of a Table 1; by default all. A column that an asked site lacks is left out.
-        sites: the members to ask; by default all that offer the table.
-        partial: whether to pool without the sites that give no answer. No figure is exact then.
-        by_site: whether each site's own figures are rows, too.
-        asset: the name under which the table is also stored, for governed steps. The sites are among its owners.
-        store: the store of that asset, as for `comity.step`.
-        proof: the file to write for `comity verify`. It holds each site's answer.
-        purpose: the purpose of the question; otherwise the node's purpose, or the only one of the coalition.
-        wait_max_s: the seconds to wait for sites that wait or are offline, at most 3,600.
-        coalition: the name of the coalition, if several have the table.
-        home: the node directory; otherwise `COMITY_HOME`, or the variables of a worker.
-        credential: the id of an automation credential; otherwise the node's credential.
+        sql: A single SELECT statement on one table. Prefix it with DESCRIBE to get descriptive statistics (a Table 1).
+        describe: The table to generate a Table 1 for, instead of running `sql`. The result has one row per statistic.
+        by: The key column to group a Table 1 by.
+        columns: The columns to include in a Table 1. Defaults to all columns. A column is omitted if any of the queried
+            sites doesn't offer it.
+        sites: The members to query. Defaults to all members that offer the table.
+        partial: Whether to continue without the sites that don't respond. If a site is missing, no aggregate is exact.
+        by_site: Whether to also include rows with each site's own aggregates.
+        asset: An asset name under which to also store the result, so that governed steps can read it. The sites become
+            owners of the asset.
+        store: The store for `asset`. Accepts the same values as `store` in `comity.step`.
+        proof: The path of a proof file to write for `comity verify`. The file contains each site's response.
+        purpose: The query's purpose. Defaults to the node's purpose, or to the coalition's purpose if it has only one.
+        wait_max_s: The maximum number of seconds to wait for pending or offline sites, up to 3,600.
+        coalition: The name of the coalition to query, if more than one defines the table.
+        home: The node directory. Defaults to `COMITY_HOME`, or to the node set in a worker's environment variables.
+        credential: The ID of an automation credential. Defaults to the node's credential.
 
     Raises:
-        ConfigError: the question cannot be asked as it is written, or an option is wrong. Nothing was sent.
-        StepDeferred: a site's answer is missing. Its `details` have the state of each site. Ask again later.
-        StepRefused: the question or the pooling is not permitted.
-        NodeUnavailable: the node gives no answer.
+        ConfigError: The query isn't supported as written, or an argument is invalid. Nothing was sent to the sites.
+        StepDeferred: A site hasn't responded. The error's `details` contain each site's status. Try again later.
+        StepRefused: The query, or the pooling of its responses, is not permitted.
+        NodeUnavailable: The node didn't respond.
     """
     node = node_place(home)
     credential, requester = who_asks(credential, None, None, node)

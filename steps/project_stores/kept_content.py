@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from comity.steps.permits.restriction import RestrictedTable
 
 DATA: Final = "comity/data"
-"""You set it as metadata of an asset whose function stores its own data, or returns a `comity.Query`: a `comity.Table`,
-a file, a folder or a function. A path may contain `{partition}`, and starts in the run's working directory if it is
-relative. A function gets the partition, if there is one, and returns a `Path`, the data, or a value that changes with
-them, such as an ETag."""
+"""Asset metadata that you set if the asset's function stores its own data or returns a `comity.Query`. The value is the
+data's location: a `comity.Table`, a file path, a directory path, or a function. A path may contain `{partition}`, and
+relative paths are resolved from the run's working directory. A function receives the partition key, if any, and returns
+a `Path`, the data itself, or a value that changes whenever the data does, such as an ETag."""
 FILE: Final = "application/octet-stream"
 PICKLE: Final = "application/vnd.python.pickle"
 FOLDER: Final = "application/vnd.comity.folder.v1"

@@ -22,7 +22,7 @@ from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS
 
 STORE_VARIABLE: Final = "COMITY_STORE"
-"""Environment variable: the store of `comity.step`. The default is the folder `data` in the working directory."""
+"""Environment variable: the store that `comity.step` uses. Defaults to `data` in the working directory."""
 DEFAULT_STORE: Final = "data"
 """The folder of the tables, in the working directory, if neither the step nor the environment names a store."""
 _DATABASES: Final = (".duckdb", ".ddb", ".db")
@@ -32,41 +32,51 @@ StoreOrPath: TypeAlias = Store | Path | str
 
 @dataclass(frozen=True, slots=True)
 class Asset:
-    """An input or an output that needs more than its name. It has at most one of `store`, `file`, `table`, `load`.
+    """An input or output with additional options. Set at most one of `store`, `file`, `table`, and `load`.
 
     Attributes:
-        name: the asset, such as `patients` or `raw/orders`. A partner's asset begins with the partner's domain. It
-            comes from the partner's node, unless the store is a `comity.Files` with an `exchange` for that partner.
-        partition: one partition of it. Name the asset once for each partition.
-        store: the store that keeps it, if that is not the step's.
-        file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it, so `comity exec` can
-            share it. An output replaces a file without records, and refuses the file of another asset.
-        table: a `comity.Table` in a database, a warehouse or Spark. As an input, it is verified there before the block.
-            As an output, it takes a `comity.Query`.
-        writes_itself: whether the block writes the `table` of this output by itself, with SQL or a loader. Comity then
-            checks the table before and after the block, and withholds nothing. Commit before the block ends.
-        load: for any other store: returns the whole table, as the store holds it now.
-        save: for an output in such a store: gets the permitted table when the block ends, and stores it. The table has
-            the class that the block wrote; a relation or a file comes as a pandas data frame, a reader as an Arrow
-            table. Such outputs are recorded before the staged outputs. The store may keep old rows, so a column keeps
-            its classes until a version lacks it. A preview refuses `save`, and a local node with rules never calls it.
-        write_mode: if `load` returns a `deltalake.DeltaTable` or a table of pyiceberg: whether `save` keeps old rows
-            (`append`, also for a merge), replaces them (`overwrite`), or the columns too (`overwrite_schema`). The
-            step is refused before the block if rows that stay break the permit.
-        merge_on: for such a table: the columns on which `save` merges. The permit must leave them as they are.
-        partition_column: for such a table: the column by which it is partitioned, and which holds `partition`.
-        columns: the columns of an output. Others are dropped. By default the policy's list applies, if it has one.
-        classes: an additional class for columns of an output, such as `{"score": "personal"}`. Any word is a class, so
-            a misspelled class escapes its rule: check with `comity why ASSET.COLUMN`.
-        sources: the input columns from which columns of an output are computed, such as `{"contact": ["email"]}`.
-            Without it, only a copy keeps its class. A rule that replaces a column by its name does not reach a
-            computed column, and Comity warns: let the rule name the class.
-        subject: the column of an output that identifies the person whom a row is about. The search for decisions about
-            a data subject uses it, and a list of people for a row filter needs it.
-        external_effect: whether writing the output has an effect that nothing can undo, such as sending a message.
+        name: The asset's name, such as `patients` or `raw/orders`. For a partner's asset, start with the partner's
+            domain. A partner's asset is fetched from the partner's node, unless the store is a `comity.Files` that has
+            an `exchange` for that partner.
+        partition: A partition key. To use several partitions, list the asset once for each partition.
+        store: The store that contains the asset, if it differs from the step's store.
+        file: The path to a `.parquet` or `.csv` file that contains the asset. The records are stored next to the file,
+            so `comity exec` can use the same file. An output overwrites an existing file that has no records, but never
+            a file that belongs to another asset.
+        table: A `comity.Table` in a database, a warehouse, or Spark. An input table is verified in place before the
+            block runs. To write an output table, pass a `comity.Query` to `Step.write`.
+        writes_itself: Whether your code writes this output's `table` directly, using SQL or a loader. If true, Comity
+            checks the table before and after the block but doesn't withhold anything. Commit your transaction before
+            the block exits.
+        load: For any other kind of store, a function that returns the table's complete, current contents.
+        save: For an output that uses `load`, a function that receives the permitted table when the block exits and
+            stores it. The table has the type that the block wrote, except that a relation or file is passed as a pandas
+            DataFrame and a reader is passed as an Arrow table. These outputs are recorded before staged outputs.
+            Because the store may retain old rows, a column keeps its classes until you write a version without that
+            column. Steps that use `save` are refused in a preview, and a local node that has rules never calls the
+            function.
+        write_mode: How `save` writes to the table, if `load` returns a `deltalake.DeltaTable` or a PyIceberg table. Use
+            `append` if it keeps existing rows (including merges), `overwrite` if it replaces the rows, or
+            `overwrite_schema` if it also replaces the columns. If the rows that would remain violate the permit, the
+            step is refused before the block runs.
+        merge_on: For a Delta or Iceberg table, the columns that `save` merges on. The permit must leave these columns
+            unchanged.
+        partition_column: For a Delta or Iceberg table, the column that it is partitioned by, which contains the
+            `partition` key.
+        columns: The output's columns. Any other columns are dropped. Defaults to the policy's column list, if there is
+            one.
+        classes: Additional classes for the output's columns, such as `{"score": "personal"}`. Class names aren't
+            validated, so a rule won't apply to a misspelled class. To check the result, run `comity why ASSET.COLUMN`.
+        sources: The input columns that each output column is computed from, such as `{"contact": ["email"]}`. Without
+            `sources`, a column inherits a class only if it is a copy of an input column. A rule that replaces a
+            column's values by column name doesn't apply to computed columns, and Comity warns about this. To cover
+            computed columns, have the rule refer to the class instead.
+        subject: The output column that identifies the person each row is about (the data subject). It is used to search
+            for decisions about a data subject, and is required if the asset is a list of people for a row filter.
+        external_effect: Whether writing the output has a side effect that can't be undone, such as sending a message.
 
     Raises:
-        ConfigError: a value is wrong.
+        ConfigError: An argument is invalid.
     """
 
     name: str

@@ -69,16 +69,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version that a step has written.
+    """An asset version that a step has written.
 
     Attributes:
-        asset: the name of the output.
-        partition: its partition; empty if it has none.
-        record: the id of its signed record, for `comity lineage` and `comity why`.
-        rows: the number of its rows.
-        columns: its columns.
-        columns_withheld: the columns that the step wrote and Comity dropped.
-        rows_withheld: the number of rows that the step wrote and Comity filtered out.
+        asset: The name of the output.
+        partition: The partition key, or an empty string if the asset is not partitioned.
+        record: The ID of the version's signed record, which you can pass to `comity lineage` and `comity why`.
+        rows: The number of rows in the version.
+        columns: The columns in the version.
+        columns_withheld: The columns that the step wrote but Comity dropped.
+        rows_withheld: The number of rows that the step wrote but Comity filtered out.
     """
 
     asset: str
@@ -106,7 +106,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     code_root: Path | str | None = None,
     revision: str = "",
 ) -> contextlib.AbstractContextManager[Step]:
-    """Govern the work of a `with` block. The block runs only if the step is permitted.
+    """Run a `with` block as a governed step. The block runs only if the step is permitted.
 
     ```python
     with comity.step(inputs=["patients"], outputs=["partner_export"]) as step:
@@ -114,31 +114,31 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         step.write("partner_export", patients[patients.days > 0])
     ```
 
-    Versions are recorded when the block ends without an error. Otherwise the previous versions stay.
+    New versions are recorded when the block exits. If the block raises an error, the previous versions remain current.
 
     Args:
-        inputs: the assets that the block reads, by name or as `comity.Asset`.
-        outputs: the assets that the block writes, in the same way. An output that it does not write stays as it was.
-        purpose: the purpose of the work; otherwise the node's purpose.
-        store: a folder, a `.duckdb` file, `comity.Files` or `comity.DuckDB`; otherwise `COMITY_STORE`, or `data`.
-        name: the name of the step in its records; otherwise its first output.
-        job: the job that the step belongs to, such as a DAG or a flow; otherwise the calling file's name.
-        run: the id of the orchestrator's run; otherwise a new id. A retry under the same id writes a new version.
-        wait_max_s: the seconds to wait for a decision before `StepDeferred` is raised, at most 3,600. With 0 the step
-            waits only for the first votes, at most 5 seconds.
-        home: the node directory; otherwise `COMITY_HOME`, the variables of a worker, or a local node.
-        credential: the id of an automation credential, or a preview such as `preview/pr-12`; otherwise the node's
-            credential, which `comity init` calls `automation/dagster`. `COMITY_PREVIEW` also names a preview.
-        ticket: a file with a person's or an agent's launch ticket, instead of a credential; otherwise `COMITY_TICKET`.
-        code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
-        revision: the commit of the code, for the records.
+        inputs: The assets that the block reads, as names or `comity.Asset` objects.
+        outputs: The assets that the block writes, in the same form as `inputs`. Unwritten outputs are left unchanged.
+        purpose: The purpose of the step. Defaults to the node's `purpose` setting.
+        store: A directory, `.duckdb` file, `comity.Files`, or `comity.DuckDB`. Defaults to `COMITY_STORE`, then `data`.
+        name: The step's name in its records. Defaults to the name of its first output.
+        job: The job that the step belongs to, such as a DAG or a flow. Defaults to the name of the calling file.
+        run: The orchestrator's run ID. Defaults to a new ID. A retry with the same ID writes a new version.
+        wait_max_s: The number of seconds to wait for a decision before raising `StepDeferred`, up to 3,600. If 0, the
+            step waits only for the first votes, for up to 5 seconds.
+        home: The node directory. Defaults to `COMITY_HOME`, a worker's environment variables, or a local node.
+        credential: An automation credential's ID, or a preview such as `preview/pr-12` (see also `COMITY_PREVIEW`).
+            Defaults to the node's credential, which `comity init` names `automation/dagster`.
+        ticket: A person's or agent's launch ticket file, to use instead of a credential. Defaults to `COMITY_TICKET`.
+        code_root: The directory of Python files to hash as the step's code. Defaults to the caller's top-level package.
+        revision: The commit that the code comes from, which is included in the step's records.
 
     Raises:
-        ConfigError: an option is wrong, or the code cannot be measured.
-        StepRefused: the step is not permitted. `ReadRefused` and `WriteRefused` are its subclasses.
-        StepDeferred: something is missing, such as an approval. Its `needs` say what.
-        InputMissing: an input has not been written yet.
-        NodeUnavailable: the node gives no answer.
+        ConfigError: An argument is invalid, or the code can't be measured (hashed).
+        StepRefused: The step is not permitted. `ReadRefused` and `WriteRefused` are subclasses of this error.
+        StepDeferred: A requirement, such as an approval, hasn't been met. The error's `needs` list the requirements.
+        InputMissing: An input hasn't been written yet.
+        NodeUnavailable: The node didn't respond.
     """
     asking.require_wait(wait_max_s)
     require_texts("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
@@ -163,14 +163,16 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
 
 
 class Step:
-    """A permitted step, as `comity.step` gives it to its block.
+    """A permitted step. `comity.step` provides this object to its `with` block.
 
-    The records name all inputs, so an input that the block has not read is verified when the block ends. If a staged
-    output fails its check then, no output is recorded. Outputs are recorded one by one, so a node that fails in between
-    leaves the first outputs recorded.
+    The step's records list all of its inputs, so any input that the block didn't read is verified when the block exits.
+    If a staged output fails its check at that point, none of the outputs are recorded.
+
+    Outputs are recorded one at a time. If the node fails partway through, the outputs that were already recorded keep
+    their records.
 
     Attributes:
-        versions: a `comity.Version` for each output that was recorded when the block ended.
+        versions: A `comity.Version` for each output that was recorded when the block exited.
     """
 
     def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
@@ -182,21 +184,21 @@ class Step:
 
     @property
     def outcome(self) -> str:
-        """`execute`, `restrict`, or `ungoverned`.
+        """The step's outcome: `execute`, `restrict`, or `ungoverned`.
 
-        A step is `ungoverned` if no policy is enforced for any of its outputs and inputs. Its outputs are then written
-        whole, without records. Otherwise all outputs get records.
+        A step is `ungoverned` if no policy is enforced for any of its inputs or outputs. In that case, its outputs are
+        written in full and have no records. For any other outcome, every output is recorded.
         """
         return self._course.answer.outcome
 
     @property
     def causes(self) -> list[TermForm]:
-        """Why the outcome is `restrict`."""
+        """The reasons why the outcome is `restrict`."""
         return list(self._course.answer.causes)
 
     @property
     def intent(self) -> str:
-        """The id of the step's intent, for `comity why`; empty if the step is `ungoverned`."""
+        """The ID of the step's intent, which you can pass to `comity why`. Empty if the step is `ungoverned`."""
         return self._course.answer.intent
 
     @overload
@@ -217,20 +219,21 @@ class Step:
         partition: str | None = None,
         columns: Sequence[str] | None = None,
     ) -> object:
-        """Verify an input against its record, and return its table. Nothing is parsed before that.
+        """Verify an input against its record, and return it as a table. The data isn't parsed until it is verified.
 
         Args:
-            asset: the name of one of the step's inputs.
-            kind: the class of the table: `pandas.DataFrame` by default, `polars.DataFrame`, `polars.LazyFrame`,
-                `pyarrow.Table`, `pyarrow.RecordBatchReader` or `duckdb.DuckDBPyRelation`. A table in Spark also comes
-                as a `pyspark.sql.DataFrame`, which reads its rows when you use it.
-            partition: one of the partitions that the step names. By default they all come as one table.
-            columns: the columns to return; by default all.
+            asset: The name of one of the step's inputs.
+            kind: The type to return: `pandas.DataFrame` (the default), `polars.DataFrame`, `polars.LazyFrame`,
+                `pyarrow.Table`, `pyarrow.RecordBatchReader`, or `duckdb.DuckDBPyRelation`. A Spark table can also be
+                returned as a `pyspark.sql.DataFrame`, which reads its rows lazily.
+            partition: The partition to read, which must be declared in the step's inputs. By default, all declared
+                partitions are combined into one table.
+            columns: The columns to return. Defaults to all columns.
 
         Raises:
-            ReadRefused: the data are not those of the version on which the decision rests.
-            InputMissing: the store has no such table.
-            ConfigError: the step has no such input, or `kind` is no class of tables.
+            ReadRefused: The data doesn't match the version that the decision was based on.
+            InputMissing: The table was not found in the store.
+            ConfigError: `asset` is not an input of the step, or `kind` is not a supported table type.
         """
         if isinstance(kind, type) and is_spark_frame(kind):
             return self._frame(asset, partition, columns)
@@ -264,19 +267,20 @@ class Step:
         return frame.select([frame[f"`{name.replace('`', '``')}`"] for name in columns])
 
     def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
-        """Apply the permit to a table, and stage the result. No reader sees it before the block ends.
+        """Apply the permit to a table and stage the result. Readers can't see the result until the block exits.
 
         Args:
-            asset: the name of one of the step's outputs. If it is written again, the last table counts.
-            table: a table of pandas, polars, Arrow or DuckDB, a `comity.WrittenFile`, or a `comity.Query`, which runs
-                when the block ends. An asset with `save`, or with a `table` in Spark, also takes a frame of Spark.
-                Later changes to a table do not reach the output. The index of a data frame may
-                hold only row numbers. The cells of a CSV file stay strings if the store does not keep CSV.
-            partition: the partition, if the step names several of this asset.
+            asset: The name of one of the step's outputs. If you write the same output twice, the last table is used.
+            table: A pandas, Polars, Arrow, or DuckDB table, a `comity.WrittenFile`, or a `comity.Query`, which runs
+                when the block exits. You can also pass a Spark DataFrame if the asset has a `save` function or its
+                `table` is in Spark. Changes that you make to the table afterward don't affect the output. A DataFrame's
+                index may contain only row numbers. Values from a CSV file remain strings if the store uses a format
+                other than CSV.
+            partition: The partition to write, if the step declares more than one partition of this asset.
 
         Raises:
-            WriteRefused: the table cannot be brought within the permit, or the store refuses it.
-            ConfigError: the step has no such output, or `classes` or `sources` name a column that is not there.
+            WriteRefused: The table can't be made to comply with the permit, or the store rejected it.
+            ConfigError: `asset` is not an output of the step, or `classes` or `sources` refers to a missing column.
         """
         place, *others = self._places_named(self._outputs, "outputs", asset, partition)
         if others:

@@ -176,14 +176,17 @@ class StoredVersion(Generic[C]):
 
 @dataclass(frozen=True, slots=True)
 class WrittenFile(CsvSettings):
-    """The return value of a step's function that has written its table itself: the path of the file.
+    """The path to a table that a step wrote to a file. Return this from the step's function instead of a table.
 
-    For a CSV file, the settings say how to read it if it has several readings.
+    If a CSV file can be parsed in more than one way, use the CSV options to specify how to read it.
 
-    The file is copied into staging and checked against the permit. A table with more than the permit allows is
-    discarded, unless the permit replaces values or has a condition: then Comity restricts it. If the permit withholds
-    something, a Parquet file is written anew, because its metadata may hold withheld values. If the permit
-    withholds the column that tells groups apart, nobody can check their sizes: return the table instead.
+    Comity copies the file to a staging area and checks it against the permit. If the table contains more than the
+    permit allows, Comity discards it. The exception is a permit that replaces values or has a row filter, in which case
+    Comity restricts the table instead.
+
+    If the permit withholds any data, Comity rewrites a Parquet file, because the file's metadata may contain withheld
+    values. Comity can't check minimum group sizes in a file if the permit withholds the grouping column. In that case,
+    return the table itself.
     """
 
     path: Path | str

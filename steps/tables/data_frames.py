@@ -32,7 +32,8 @@ POLARS_QUERY: Final = "polars.LazyFrame"
 RELATION: Final = "duckdb.DuckDBPyRelation"
 READER: Final = "pyarrow.RecordBatchReader"
 AS_STORED: Final = "comity/as_stored"
-"""For Comity's own use: an input that asks for the table as it is stored, because pandas would lose types."""
+"""Internal. Marks an input that needs the table in its stored form, because converting it to pandas would lose
+types."""
 
 _KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_QUERY, RELATION)
 """Each kind is the name of its class, in a library that a step may have imported."""

@@ -53,17 +53,17 @@ class FileFormatError(UnwritableError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CsvSettings:
-    """How to read a CSV file that the work has written itself. Settings that are left out are recognised.
+    """Options for reading a CSV file that a step wrote directly. Omitted options are detected automatically.
 
     Attributes:
-        separator: the character between two cells.
-        encoding: a text encoding that Python knows.
-        decimal: the decimal sign of numbers, "," or ".".
-        header: the number of the line with the names of the columns. The lines above it are left out.
-        units: whether the row below the names holds units. Such a row is left out.
+        separator: The field delimiter.
+        encoding: The name of a text encoding that Python supports.
+        decimal: The decimal separator, either "," or ".".
+        header: The line number of the header row. Any lines above it are skipped.
+        units: Whether the row below the header contains units. If so, that row is skipped.
 
     Raises:
-        ConfigError: a setting has no meaning. The message begins with its name.
+        ConfigError: An option is invalid. The message starts with the option's name.
     """
 
     separator: str = ""

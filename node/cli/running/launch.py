@@ -33,7 +33,8 @@ app = new_app()
 POLL_S: Final = 1.0
 CONFIG_BYTES_MAX: Final = 1_048_576
 HEADERS_VARIABLE: Final = "COMITY_DAGSTER_HEADERS"
-"""Environment variable: headers that `comity launch` sends to Dagster's webserver, one `NAME: VALUE` on each line."""
+"""Environment variable: HTTP headers for `comity launch` to send to the Dagster webserver, with one `NAME: VALUE` pair
+per line."""
 _PARTITION_TAGS: Final = frozenset({"dagster/partition", "dagster/asset_partition_range_start"})
 """Dagster's own tags. If `--tag` sets one of them, it says which partitions are made."""
 _SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason", "comity/narrowed_to")

@@ -71,11 +71,13 @@ _LEFT_OVER_MS: Final = LEFT_OVER_S * 1_000
 
 @dataclass(frozen=True, slots=True)
 class WrittenTable:
-    """The return value of a step's function that has written its table itself, into a separate DuckDB database.
+    """A table that a step wrote to a separate DuckDB database. Return this from the step's function to use that table.
 
-    The table is copied into staging and checked against the permit. Nothing is removed from it: a table with more than
-    the permit allows is discarded. The function has to close its database before it returns, because the database is
-    opened for reading. Cast columns of the types UHUGEINT, TIMETZ and BIT first.
+    Comity copies the table to a staging area and checks it against the permit. Comity never removes data from the
+    table, so if it contains more than the permit allows, the whole table is discarded.
+
+    Your function must close the database before it returns, so that Comity can open it for reading. Cast any UHUGEINT,
+    TIMETZ, and BIT columns to another type first.
     """
 
     path: Path | str

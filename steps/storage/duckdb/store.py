@@ -17,18 +17,19 @@ from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 
 @dataclass(frozen=True, slots=True)
 class DuckDB(Store):
-    """Tables in one DuckDB database file. `GovernedDuckDBIOManager` with the same database has the same tables.
+    """A store that saves tables in a single DuckDB database file.
 
-    Each asset is a view under its own name that shows the current version.
+    Each asset is exposed as a view that has the asset's name and shows its current version. A `GovernedDuckDBIOManager`
+    that uses the same database sees the same tables.
 
     Attributes:
-        database: the database file, in a folder of the organization's own.
-        versions: the number of earlier versions that are kept of each governed asset, for rollbacks.
-        group_readable: whether the group of the folder can read the tables. Others never can.
-        busy_max_s: how long to wait for the database while another process has it open.
+        database: The path to the database file, in a directory that belongs to your organization.
+        versions: The number of previous versions of each governed asset to retain for rollbacks.
+        group_readable: Whether the directory's Unix group can read the tables. Other users can never read them.
+        busy_max_s: The maximum number of seconds to wait while another process has the database open.
 
     Raises:
-        ConfigError: an option is wrong.
+        ConfigError: An argument is invalid.
     """
 
     database: Path | str

@@ -78,22 +78,25 @@ class PartnerInput:
 
 @dataclass(frozen=True, slots=True)
 class Files(Store):
-    """Tables as Parquet or CSV files below a folder. `GovernedFilesIOManager` with the same options has the same files.
+    """A store that saves tables as Parquet or CSV files in a directory.
+
+    A `GovernedFilesIOManager` with the same options reads and writes the same files.
 
     Attributes:
-        base: the organization's own folder for the files.
-        format: how own assets are written: `parquet` or `csv`.
-        versions: the number of earlier versions that are kept of each governed asset, for rollbacks.
-        group_readable: whether the group of the folder can read the tables. Others never can.
-        exchange: the location that is shared with partners: a folder, an address such as `s3://bucket/study`, or a
-            dict with the location of each partner.
-        read_from: where partners' copies are read, if not in `exchange`.
-        exchange_options: options of fsspec for addresses.
-        publish: the assets that are copied to the exchange; `*` is one part of a name, a last `**` the rest.
-        partner_bytes_max: the bytes that one partition of a partner's table may take in memory.
+        base: The directory for your organization's files.
+        format: The file format for your organization's assets: `parquet` or `csv`.
+        versions: The number of previous versions of each governed asset to retain for rollbacks.
+        group_readable: Whether the directory's Unix group can read the tables. Other users can never read them.
+        exchange: The location that you share with partners: a directory, a URL such as `s3://bucket/study`, or a dict
+            that maps each partner to a location.
+        read_from: The location to read partners' copies from. Defaults to `exchange`.
+        exchange_options: The fsspec options for remote locations.
+        publish: The assets to copy to the exchange. `*` matches one path segment, and a trailing `**` matches all
+            remaining segments.
+        partner_bytes_max: The maximum in-memory size, in bytes, of one partition of a partner's table.
 
     Raises:
-        ConfigError: an option is wrong.
+        ConfigError: An argument is invalid.
     """
 
     base: Path | str
@@ -212,20 +215,20 @@ class Files(Store):
         return NOT_PUBLISHED
 
     def copy_approved(self, client: NodeClient, within_s: float = math.inf) -> tuple[list[str], list[str]]:
-        """Copy the versions that people have approved one by one, and delete kept versions that wait no longer.
+        """Copy individually approved versions to the exchange, and delete retained versions that are no longer pending.
 
-        It first deletes the copies that a withdrawal has put out of date.
-        In Dagster, the sensor `comity_copies` calls it.
+        This method first deletes any copies that are out of date because someone withdrew consent. In Dagster, the
+        `comity_copies` sensor calls it for you.
 
         Args:
-            client: a client of the node, such as `NodeClient.of_home(NODE_DIRECTORY)`.
-            within_s: the seconds after which no further partition is begun.
+            client: A client for the node, such as `NodeClient.of_home(NODE_DIRECTORY)`.
+            within_s: A time limit in seconds, after which the method doesn't start on any more partitions.
 
         Returns:
-            The partitions that were copied, and the reasons why approved versions were not, in words.
+            The partitions that were copied, and messages that explain why any approved versions were not copied.
 
         Raises:
-            NodeError: the node does not answer.
+            NodeError: The node didn't respond.
         """
         deadline = time.monotonic() + within_s
         problems = list(self._delete_old_copies(client, deadline))
