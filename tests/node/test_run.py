@@ -109,7 +109,7 @@ async def test_a_key_without_certificate_says_who_has_to_sign(home: Home) -> Non
 
 @pytest.mark.parametrize("wrong", [-400 * DAY_S, 400 * DAY_S])
 async def test_a_wrong_clock_is_said(home: Home, wrong: int) -> None:
-    with pytest.raises(ConfigError, match="According to this machine's clock"):
+    with pytest.raises(ConfigError, match=r"certificate is valid from .*, but the system time is"):
         await begin(home, clock=ManualClock(int(time.time()) + wrong))
 
 

@@ -101,9 +101,9 @@ def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Cl
     shown = clinic.member.says("agent", "show", one.name)
     for words in (
         "delegated by person/",
-        "reads */**; makes drafts/**",
+        "can read */**; can materialize drafts/**",
         f"sql     | {SLOW}",
-        "got 1 row",
+        "returned 1 row",
         "agent_suspended",
     ):
         assert words in shown

@@ -148,7 +148,7 @@ def test_a_list_counts_only_in_its_newest_version(clinic: Member, asking: Holder
     assert asking.rows('SELECT b.days FROM "both/b" b JOIN "both/a" USING (id) ORDER BY 1') == [(3,), (8,)]
     withdraw(clinic, 12, 13)
     assert asking.rows("SELECT days FROM listed.a") == [(3,)]
-    assert "materialize both/a again" in error(asking, 'FROM "both/a"')
+    assert "Materialize both/a again" in error(asking, 'FROM "both/a"')
     assert "materialize both/a again" in refusal(clinic, "both/b", first, "both/a")
     coarse = made(clinic, "cut/a", PATIENTS)
     assert "materialize cut/a again" in refusal(clinic, "listed/b", coarse, "cut/a")
@@ -203,7 +203,7 @@ def test_an_agent_reads_its_drafts_of_an_extract(clinic: Member, asking: Holder)
     assert asking.rows("SELECT count(*) FROM read.draft JOIN read.patients USING (id)") == [(2,)]
     assert make(asking, "FROM read.patients", "both/draft")["rows_made"] == 2
     withdraw(clinic, 13)
-    assert "materialize read/draft again" in error(asking, "FROM read.draft")
+    assert "Materialize read/draft again" in error(asking, "FROM read.draft")
 
 
 @pytest.mark.slow

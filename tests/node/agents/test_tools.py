@@ -189,9 +189,9 @@ def test_values_arrive_exactly(clinic: Clinic) -> None:
         ("FROM range(3)", 3, 3, ""),
         ("FROM range(4)", 3, 3, "more than 3 rows"),
         ("FROM range(9000000000000)", 3, 3, "more than 3 rows"),
-        ("SELECT repeat('x', 9000) FROM range(500)", 500, 116, "more than 1048576 bytes"),
+        ("SELECT repeat('x', 9000) FROM range(500)", 500, 116, "exceed 1048576 bytes"),
         ("SELECT repeat('x', 300) FROM range(500)", 200, 127, "set `rows` above 200"),
-        ("SELECT repeat('x', 20000)", 1, 1, "more than 10000 characters"),
+        ("SELECT repeat('x', 20000)", 1, 1, "exceeds 10000 characters"),
     ],
 )
 def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:

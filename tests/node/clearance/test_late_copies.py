@@ -55,7 +55,7 @@ CHANGES = {
     "another class": (
         policy(CLASSES | {"*/released": "secret"}, more=releases("released")),
         COUNTS,
-        "class secret",
+        "classified as secret",
     ),
     "a smaller threshold": (OPEN, obliges("min_count(column=days, least=2)"), ""),
     "a mask of another column": (OPEN, COUNTS + obliges("fixed(columns=email)"), ""),

@@ -149,14 +149,14 @@ def test_each_problem_has_its_error(
     node: FakeNode, client: NodeClient, status: int, code: str, kind: type[NodeError]
 ) -> None:
     def fails(form: StepForm) -> StepAnswer:
-        raise Refusal(status, code, "what went wrong", "what to do")
+        raise Refusal(status, code, "What went wrong.", "What to do.")
 
     node.otherwise = fails
     with pytest.raises(kind) as raised:
         client.submit_step(FORM)
     assert type(raised.value) is kind
     assert raised.value.code == (code or kind.default_code)
-    assert str(raised.value) == "what went wrong (what to do)"
+    assert str(raised.value) == "What went wrong. What to do."
 
 
 def test_a_problem_without_a_form_still_has_an_error(node: FakeNode, client: NodeClient) -> None:

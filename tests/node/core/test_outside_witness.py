@@ -126,7 +126,7 @@ async def test_a_lying_witness_stops_no_node_and_its_words_reach_nobody(place, w
         return b"\n" + witness.cosignature(text + "\n" + witness.asked[-1][1].decode().rpartition("\n\n")[2])
 
     lies = [
-        (lambda _: (409, b"999999\n"), "knows 999999"),
+        (lambda _: (409, b"999999\n"), "reports 999999 records"),
         (lambda _: (409, b"9" * 19 + b"\n"), "9" * 19),
         (lambda _: (409, b"9" * 5_000 + b"\n"), "inconsistent with the one it cosigned"),
         (lambda _: (409, echo), "inconsistent with the one it cosigned"),

@@ -286,7 +286,7 @@ async def test_a_run_with_several_reasons_is_listed_once(autojump_clock: trio.te
     autojump_clock.jump(10)
     seen.note(dataclasses.replace(released, run="run-3"), reachable=())
     assert "held, 2 runs" in printed("released")
-    assert "small_group (seen 3 times, " in printed("released")
+    assert "small_group, from the rule small-groups (seen 3 times, " in printed("released")
 
 
 async def test_old_observations_go_and_times_without_a_node_are_named(

@@ -66,7 +66,7 @@ async def test_a_write_that_was_stopped_for_its_values_says_why(place: Path, scr
             await trio.to_thread.run_sync(write)
         await enter(screen, houses[NORTH], "reader")
         text = await screen.do(read)
-        assert "column `time` has 1 email address" in text
+        assert "column `time` contains 1 email address" in text
         assert "Who can fix it" in text
         assert "No result was recorded, because the step was stopped" in text
         assert ADDRESS not in await screen.do(lambda page: page.content())

@@ -252,7 +252,7 @@ def test_an_upgrade_tells_the_log_and_systemd_of_its_progress(
         with capture_logs() as lines:
             for _ in range(2):
                 sqlite_store(Readiness(str(place / "notify")), older).close()
-        assert manager.recv(999) == b"EXTEND_TIMEOUT_USEC=180000000\nSTATUS=upgrading store: 0 %"
+        assert manager.recv(999) == b"EXTEND_TIMEOUT_USEC=180000000\nSTATUS=upgrading store: 0%"
     percents = [line["percent"] for line in lines if line["event"] == "store_upgrading"]
     assert (percents[0], percents[-1], len(percents)) == (0, 100, 6)
     assert percents == sorted(percents)

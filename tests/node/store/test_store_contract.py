@@ -443,7 +443,7 @@ def test_a_write_that_failed_spoils_its_batch(store: Store) -> None:
             with pytest.raises(ZeroDivisionError):
                 store.put(broken())
 
-    with pytest.raises(LocalProtocolError, match="the whole batch is rolled back"):
+    with pytest.raises(LocalProtocolError, match="this batch failed"):
         write_and_go_on()
     assert store.of_kind("vote") == []
 
@@ -591,7 +591,7 @@ def test_a_closed_store_does_nothing(store: Store) -> None:
 
 
 def test_a_store_is_not_closed_inside_of_a_batch(store: Store) -> None:
-    with pytest.raises(LocalProtocolError, match="inside a batch"), store.batch():
+    with pytest.raises(LocalProtocolError, match=r"inside (of )?a batch"), store.batch():
         store.close()
     store.put([say("vote")])
     assert len(store.of_kind("vote")) == 1

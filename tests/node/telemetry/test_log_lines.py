@@ -253,7 +253,7 @@ def test_a_start_is_told_before_anything_slow_or_wrong(place: Path) -> None:
     home = make_member(place, NORTH)
     with logging_to(io.StringIO()):
         told, *failure = comity("node", "start", "--home", home.path, status=2).errors.splitlines()
-    assert "does not belong to a coalition yet" in " ".join(failure)
+    assert "is not in a coalition yet" in " ".join(failure)
     line = json.loads(told)
     assert (line["event"], line["home"], line["version"]) == ("node_starting", str(home.path), __version__)
 

@@ -59,7 +59,9 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
         assert parse_note(note).is_signed_by(parse_verifier(log["key"]))
         (cosigned,) = (await checkpointed(houses[SOUTH]))["cosigned"]
         assert (cosigned["origin"], cosigned["size"]) == (log["origin"], size)
-        assert f"Log: {size} of {size} records are witnessed. Own" in await typed(home, "node", "status")
+        assert f"Log: {size} of {size} records are witnessed. Your organization's intents" in await typed(
+            home, "node", "status"
+        )
 
         # An idle log that is witnessed needs no witness, however long it is idle.
         await houses[SOUTH].end()
