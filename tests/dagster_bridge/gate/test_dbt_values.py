@@ -137,7 +137,7 @@ async def test_models_get_replaced_values_and_follow_the_list(
         assert list(await run("released/table", "released/growing")) == ["released/table"]
         assert [row[1] for row in rows(connect, 'main_released."table"')] == ["1970", "1990"]
         said += "".join(capsys.readouterr())
-        assert "Run dbt with --full-refresh to rebuild it" in said
+        assert "Run dbt with --full-refresh, or set" in said
 
     require_no_trace(key, said, manifest.parents[1])
 

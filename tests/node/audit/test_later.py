@@ -191,7 +191,7 @@ async def test_an_approval_under_a_dropped_key_is_shown_as_void(place: Path) -> 
         await run(house, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None)
         await run(house, "key", "renew", "--organization-key", spare, "--again", "all")
         (answer,) = (row for row in await audit(house, place / "report") if row["answer"])
-        assert "is invalid from epoch 2 onward" in answer["text"]
+        assert "is invalid as of epoch 2" in answer["text"]
         delegate = ("--subject", "agent/a1", "--kind", "agent", "--public", spare.with_suffix(".pub.json"))
         under = ("--class", "data-protection-officer", "--under", credential, "--key", key)
         assert (
