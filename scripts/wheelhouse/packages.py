@@ -1,7 +1,7 @@
-"""The packages that `comity[node,dagster,duckdb]` installs: their bill of materials, licences and known advisories.
+"""Generate an SBOM for `comity[node,dagster,duckdb]`, or check its packages' licenses and security advisories.
 
-`python -m wheelhouse.packages sbom|licences|advisories` reads the environment in which it runs. Other packages in it,
-such as tools for tests, do not count. The result is for this Python and platform.
+`python -m wheelhouse.packages sbom|licences|advisories` inspects the current Python environment. Packages that Comity
+doesn't depend on, such as test tools, are ignored. The result applies only to this Python version and platform.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -
             continue
         seen.add((name, extra))
         if name not in by_name:
-            raise SystemExit(f"{name} is needed and not installed")
+            raise SystemExit(f"The required package {name} is not installed.")
         needs.setdefault(name, set())
         for requirement in map(Requirement, by_name[name].requires or ()):
             if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
@@ -112,7 +112,7 @@ def licence_problems(components: Iterable[Mapping[str, Any]], rules: Mapping[str
         read = rules["packages"].get(canonicalize_name(component["name"]))
         accepted = licences == set(read["says"]) if read else licences and licences <= set(rules["allowed"])
         if not accepted:
-            names = ", ".join(sorted(licences)) or "names no licence"
+            names = ", ".join(sorted(licences)) or "no license declared"
             problems.append(f"{component['name']} {component['version']}: {names}")
     return problems
 
@@ -139,14 +139,16 @@ def advisories(wish: str, accepted: Mapping[str, Any], default: str = OSV) -> in
         default: the service if the wish names none.
     """
     if wish not in ("", "required", "off") and "://" not in wish:
-        print(f"COMITY_ADVISORIES={wish}: neither `required`, `off` nor the URL of an OSV service")
+        print(f"COMITY_ADVISORIES={wish} is invalid. Use `required`, `off`, or the URL of an OSV service.")
         return 1
     if wish == "off":
-        print("nobody was asked: COMITY_ADVISORIES=off")
+        print("The vulnerability check was skipped because COMITY_ADVISORIES=off.")
         return NOT_CHECKED
     service = wish if "://" in wish else default
     if WARNED_OF.partition("==")[0] not in audit(service, [WARNED_OF]).stdout:
-        print(f"{service} was not reached, or knows no advisories")
+        print(
+            f"{service} is unreachable, or returned no advisories for a package with known vulnerabilities."
+        )
         return 1 if wish else NOT_CHECKED
     today = dt.datetime.now(dt.UTC).date()
     ignored = [f"--ignore-vuln={name}" for name, entry in accepted.items() if today <= entry["until"]]
@@ -160,7 +162,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/sbom", description=__doc__)
     parser.add_argument("what", choices=("sbom", "licences", "advisories"), help=argparse.SUPPRESS)
     parser.add_argument(
-        "--output", type=Path, default=Path("dist/comity.cdx.json"), help="default: %(default)s"
+        "--output",
+        type=Path,
+        default=Path("dist/comity.cdx.json"),
+        help="File to write the SBOM to. Defaults to %(default)s.",
     )
     options = parser.parse_args()
     if options.what == "advisories":
@@ -170,12 +175,13 @@ def main() -> int:
     if options.what == "licences":
         rules = tomllib.loads((HERE / "licences.toml").read_text("utf-8"))
         problems = licence_problems(document["components"], rules)
-        print("\n".join(["licences.toml does not accept:", *problems] if problems else ["all accepted"]))
+        heading = "The licenses of these packages are not allowed by scripts/wheelhouse/licences.toml:"
+        print("\n".join([heading, *problems]) if problems else "All package licenses are allowed.")
         return bool(problems)
     options.output.parent.mkdir(parents=True, exist_ok=True)
     text = json.dumps(document, indent=2, sort_keys=True, ensure_ascii=False)
     options.output.write_text(text + "\n", "utf-8")
-    print(f"{options.output}: {len(document['components'])} packages")
+    print(f"Wrote an SBOM with {len(document['components'])} packages to {options.output}.")
     return 0
 
 

@@ -107,9 +107,9 @@ def test_a_difference_is_named(copy: Path) -> None:
     (records / "ask.json").unlink()
     (records / "decree.json").write_text("{}", encoding="utf-8")
     assert golden.differences(copy) == [
-        "records/ask.json: is missing",
-        "records/decree.json: belongs to no kind",
-        "records/vote.json: differs in id",
+        "records/ask.json: the file is missing",
+        "records/decree.json: the code does not generate this file",
+        "records/vote.json: these fields differ: id",
     ]
     golden.write(copy)
     assert golden.differences(copy) == []

@@ -85,13 +85,16 @@ def differences(folder: Path = FOLDER) -> list[str]:
     """How the files in a folder differ from what the code writes: one sentence each."""
     wanted = files()
     found = {name: path.read_text(encoding="utf-8") for name, path in _found(folder).items()}
-    problems = [f"{name}: is missing" for name in sorted(wanted.keys() - found.keys())]
-    problems += [f"{name}: belongs to no kind" for name in sorted(found.keys() - wanted.keys())]
+    problems = [f"{name}: the file is missing" for name in sorted(wanted.keys() - found.keys())]
+    problems += [
+        f"{name}: the code does not generate this file" for name in sorted(found.keys() - wanted.keys())
+    ]
     for name in sorted(wanted.keys() & found.keys()):
         if wanted[name] != found[name]:
             old, new = json.loads(found[name]), json.loads(wanted[name])
-            fields = [field for field in new if old.get(field) != new[field]] or ["layout"]
-            problems.append(f"{name}: differs in {', '.join(fields)}")
+            fields = ", ".join(field for field in new if old.get(field) != new[field])
+            change = f"these fields differ: {fields}" if fields else "the layout of the file differs"
+            problems.append(f"{name}: {change}")
     return problems
 
 

@@ -43,7 +43,7 @@ def test_what_is_needed_through_others_is_brought_and_what_is_not_needed_is_not(
     deep, tool = planted("deep"), planted("tool")
     needs = {"comity": {"one"}, "one": {"two"}, "two": {"deep"}, "deep": set()}
     assert packages.brought([comity, one, two, deep, tool]) == needs
-    with pytest.raises(SystemExit, match="deep is needed and not installed"):
+    with pytest.raises(SystemExit, match="package deep is not installed"):
         packages.brought([comity, one, two, tool])
 
 
