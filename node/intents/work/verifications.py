@@ -172,10 +172,7 @@ def withdraw(core: CoalitionCore, record_id: bytes) -> WithdrawalAnswer:
         raise Refused(
             "not_its_author",
             f"The report was signed by {report.member} with a key other than this node's.",
-            hint=(
-                "That organization can withdraw it by running `comity credential revoke` with the record's"
-                " ID."
-            ),
+            hint="Only a node that still uses the signing key can withdraw the report.",
         )
     own_key = core.identity.author.signer.key_id
     revocations = [

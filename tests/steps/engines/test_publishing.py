@@ -101,7 +101,7 @@ def test_names_stay_names(warehouse):
 def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
     fails = "from {s}.t where cast(email as integer) = 1"
     for columns, message in {
-        "id": "lacks 'email'",
+        "id": "is missing 'email'",
         "id, email, 1 as more": "adds 'more'",
         "email as id, email": "'id' has type",
         "id * 1.5 as id, email": "'id' has type",
