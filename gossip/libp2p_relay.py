@@ -85,7 +85,7 @@ async def open_stream(conn: INetConn | None, protocols: Sequence[TProtocol]) -> 
         UnknownProtocolError: the peer accepts none of the protocols.
     """
     if conn is None:
-        raise TransportError("there is no connection")
+        raise TransportError("cannot open a stream, because there is no connection to the peer")
     with foreign_errors("cannot open a stream"):
         # If yamux is cancelled here, it loses one of the connection's 256 places for streams.
         with trio.fail_after(HANDSHAKE_S, shield=True):
@@ -238,7 +238,10 @@ class Circuit(ReadWriteCloser):
             raw = RawConnection(self, initiator, ConnectionType.RELAYED)
             secured = await swarm.upgrader.upgrade_security(raw, initiator, peer_id)
             if secured.get_remote_peer() != peer_id:
-                raise TransportError("the relay connected a different peer than the one it announced")
+                raise TransportError(
+                    "the peer at the other end of the relayed connection is not the one that the relay"
+                    " announced"
+                )
             decrypted = secured.read
 
             async def read(n: int | None = None) -> bytes:

@@ -145,7 +145,11 @@ class RequestStream:
     async def request(self, payload: bytes, timeout_s: float) -> bytes:
         """Ask once. See `Transport.request`."""
         if len(payload) > self._bounds.frame_bytes:
-            raise RequestError(Reason.TOO_LARGE, self._peer, f"the request is {len(payload)} bytes")
+            raise RequestError(
+                Reason.TOO_LARGE,
+                self._peer,
+                f"the request is {len(payload)} bytes, which exceeds the size limit",
+            )
         answer: Frame | None = None
         began = trio.current_time()
         with trio.move_on_after(max(0.0, timeout_s)) as deadline:

@@ -137,7 +137,9 @@ def verify_genesis(record: SignedRecord) -> EpochState:
     body = _epoch_body(record)
     if record.header.coalition is not None or record.header.number != 0 or body.previous is not None:
         raise VerificationError(
-            "epoch_wrong", "the genesis epoch must have number 0 and no predecessor", record.id
+            "epoch_wrong",
+            "the genesis epoch (the coalition's first epoch) must have number 0 and no predecessor",
+            record.id,
         )
     if body.certificate != "unanimous":
         raise VerificationError(
@@ -392,7 +394,12 @@ def _require_no_needless_signature(
 ) -> None:
     """Require that every signature is needed, so that every byte of a certificate is checked."""
     if _needless_signing_key(record, old, new) is not None:
-        raise VerificationError("epoch_wrong", "the epoch has an unnecessary signature", record.id)
+        raise VerificationError(
+            "epoch_wrong",
+            "the epoch has an unnecessary signature; it may contain only the signatures required to approve"
+            " it",
+            record.id,
+        )
 
 
 def _needless_signing_key(

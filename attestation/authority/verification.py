@@ -267,16 +267,24 @@ def _require_proof(record: SignedRecord, proof: Misbehaviour, directory: KeyDire
             if exhibit.header.kind != kind or exhibit.header.coalition != record.header.coalition:
                 raise VerificationError(
                     "proof_wrong",
-                    f"a proof of {proof.rule} requires two {kind} records from the same coalition",
+                    f"a proof of {proof.rule} requires two {kind} records from the same coalition as"
+                    " evidence of the violation",
                 )
         one, other = (verify(exhibit, directory) for exhibit in pair)
     except (VerificationError, DecodeError) as exc:
         raise VerificationError("proof_wrong", str(exc), record.id) from exc
     if not contradict(one, other):
-        raise VerificationError("proof_wrong", f"the two records do not prove {proof.rule}", record.id)
+        raise VerificationError(
+            "proof_wrong",
+            f"the two records do not prove {proof.rule}, because they do not contradict each other",
+            record.id,
+        )
     if record.header.subject != tuple(sorted((one.id, other.id))):
         raise VerificationError(
-            "proof_wrong", "the proof's subjects must be exactly its two records", record.id
+            "proof_wrong",
+            "the proof's subjects must be exactly its two records (its header must list their IDs and no"
+            " others)",
+            record.id,
         )
 
 

@@ -66,7 +66,9 @@ def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
     for vote in only(Vote, map(held.get, sorted(held))):
         judgement = judge(case_of(vote, held, governances[vote.body.epoch]))
         if isinstance(judgement, Fault):
-            raise LocalProtocolError(f"conformance vector {vote.id.hex()[:16]}: {judgement.code}")
+            raise LocalProtocolError(
+                f"cannot evaluate the conformance vector {vote.id.hex()[:16]}: {judgement.code}"
+            )
         results.append(encode({"expires": judgement.expires, "working": judgement.working}))
     return sha256(b"".join(results))
 

@@ -43,7 +43,12 @@ def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, 
     """
     records, missing = with_dependencies(targets, holdings.get)
     if missing:
-        raise VerificationError("record_missing", "a record that a target depends on is missing", missing[0])
+        raise VerificationError(
+            "record_missing",
+            "a record that a target depends on is missing (the targets are the records that the bundle is"
+            " meant to prove)",
+            missing[0],
+        )
     voted_epochs = {record.body.epoch for record in records.values() if isinstance(record.body, Vote)}
     bodies = governing_bodies(
         {epoch_id: epoch.body for epoch_id, epoch in holdings.epochs.items()}, voted_epochs

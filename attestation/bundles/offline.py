@@ -329,7 +329,9 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
     if admission.parked:
         waiting = min(record.id for record in admission.parked)
         raise VerificationError(
-            "authority_missing", "no certificate or credential covers the signing key", waiting
+            "authority_missing",
+            "no certificate or credential covers the signing key, so the record's signer cannot be verified",
+            waiting,
         )
     return holdings
 
@@ -342,7 +344,10 @@ def _closure(bundle: Bundle, holdings: Holdings, epochs: _Epochs) -> _Records:
     for record in bundle.records:
         if record.id not in records:
             raise VerificationError(
-                "record_foreign", "the bundle contains a record that no target depends on", record.id
+                "record_foreign",
+                "the bundle contains a record that no target depends on (the targets are the records that"
+                " the bundle is meant to prove)",
+                record.id,
             )
     if any(vote.body.epoch not in epochs for vote in only(Vote, records.values())):
         raise VerificationError("epoch_missing", "a vote refers to an epoch that is not in the chain")
@@ -467,7 +472,11 @@ def _check_actuation(
     for input_id in body.inputs:
         version = records[input_id]
         if not isinstance(version.body, Actuation) or version.header.outcome != "promoted":
-            raise VerificationError("input_not_promoted", "an input is not a committed version", record.id)
+            raise VerificationError(
+                "input_not_promoted",
+                "an input is not a committed version, so it cannot be part of this version's lineage",
+                record.id,
+            )
 
 
 def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
@@ -478,7 +487,8 @@ def _check_slots(records: _Records, must_be_valid: frozenset[bytes]) -> None:
         if slot is not None and slots.setdefault(slot, record_id) != record_id:
             raise VerificationError(
                 "slot_twice",
-                f"record {slots[slot].hex()[:16]} already claims the same asset, partition, and generation",
+                f"record {slots[slot].hex()[:16]} already claims the same asset, partition, and generation"
+                " (version number), so the two records conflict",
                 record_id,
             )
 

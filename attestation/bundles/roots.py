@@ -98,7 +98,9 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
     roots: Roots = document.read(Roots)
     if roots.epoch_number == 0 and roots.epoch != roots.coalition:
         raise document.error(
-            ("epoch",), "epoch 0 is the genesis epoch, so its ID must equal the coalition ID"
+            ("epoch",),
+            "epoch 0 is the genesis epoch, which creates the coalition, so its ID must equal the coalition"
+            " ID",
         )
     return roots
 

@@ -37,7 +37,7 @@ class _Evidence(msgspec.Struct, frozen=True):
 
 def _require_shallow_json(text: bytes) -> bytes:
     if text.count(b"[") + text.count(b"{") > _BRACKETS_MAX:
-        raise ValueError("too many brackets")
+        raise ValueError("too many brackets in the JSON document")
     return text
 
 
@@ -52,7 +52,9 @@ def _attestation_key(runtime: bytes) -> RsaKey:
         return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
     except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
         raise UnsoundError(
-            "form", "The runtime data must contain exactly one RSA key named HCLAkPub."
+            "form",
+            "The runtime data must contain exactly one RSA key named HCLAkPub. Azure uses that name for the"
+            " virtual TPM's attestation key.",
         ) from None
 
 
@@ -91,10 +93,16 @@ def _verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     snp.verify_report(report, (vcek, *quoted.certificates), digest, given, verdict)
     if any(report[0x30:0x34]):
         raise UnsoundError(
-            "machine", "The report is not from VMPL 0, so the guest could have chosen the key."
+            "machine",
+            "The report is not from VMPL 0, the VM's most privileged level, so the guest could have chosen"
+            " the key.",
         )
     if not _attestation_key(runtime).verifies(signature, message, 256):
-        raise UnsoundError("machine", "The quote was not signed by the virtual TPM that the report attests.")
+        raise UnsoundError(
+            "machine",
+            "The quote was not signed by the virtual TPM that the report attests. A quote (a TPM's signed"
+            " measurements) must come from the same VM as the hardware report.",
+        )
     verdict.say("machine", "The report attests the virtual TPM that signed the quote.")
     attest = tpm.attest_of(message)
     compare_nonce(attest.nonce, given.nonce, verdict, 0 if attest.nonce == given.nonce else 64)

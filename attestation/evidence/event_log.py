@@ -20,7 +20,11 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
     cursor = Cursor(log, "The event log")
     cursor.take(28)
     if not cursor.take(cursor.little(4)).startswith(b"Spec ID Event03\0"):
-        raise UnsoundError("event_log", "The event log does not start with a TCG 2 log header.")
+        raise UnsoundError(
+            "event_log",
+            "The event log does not start with a TCG 2 log header, so it is not a boot measurement log in a"
+            " supported format.",
+        )
     values, end = [bytes(48)] * 4, min(len(log.rstrip(padding)) for padding in (b"\0", b"\xff"))
     while cursor.at < end:
         index, kind, count = cursor.little(4) - 1, cursor.little(4), cursor.little(4)
@@ -34,7 +38,9 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
             continue
         if index >= len(values) or _SHA384 not in digests:
             raise UnsoundError(
-                "event_log", "An event refers to an unknown register or has no SHA-384 digest."
+                "event_log",
+                "An event refers to an unknown register or has no SHA-384 digest, so the machine's boot"
+                " event log cannot be verified.",
             )
         values[index] = sha384(values[index] + digests[_SHA384]).digest()
         verdict.events.setdefault(digests[_SHA384], f"rtmr{index}")
@@ -43,7 +49,9 @@ def replay(log: bytes, registers: list[bytes], verdict: Verdict) -> None:
     for index in range(covered):
         if values[index] != registers[index]:
             raise UnsoundError(
-                "event_log", f"Replaying the event log does not reproduce the quoted value of rtmr{index}."
+                "event_log",
+                f"Replaying the event log does not reproduce the quoted value of rtmr{index}. The boot log"
+                " therefore doesn't match the measurement that the hardware signed for that register.",
             )
     verdict.say(
         "event_log", f"Replaying the event log reproduces the quoted values of rtmr0 to rtmr{covered - 1}."

@@ -80,7 +80,8 @@ def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
     if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
         raise UnsoundError(
             "form",
-            "This is not a Nitro attestation document signed with ES384 and containing registers 0 to 2.",
+            "This is not a Nitro attestation document signed with ES384 and containing registers 0 to 2."
+            " Those registers store the measurements of the AWS enclave's software.",
         )
     # A document is longer than 255 bytes, so its length always takes two bytes.
     signed = b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (header, len(payload).to_bytes(2), payload)

@@ -58,7 +58,9 @@ def verify_report(
     product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
     if product.lower() not in ROOTS.values():
         raise UnsoundError(
-            "chain", f"The {signer} issuer does not match a supported processor (Milan, Genoa, or Turin)."
+            "chain",
+            f"The {signer} issuer does not match a supported processor (Milan, Genoa, or Turin). The"
+            f" {signer} is the AMD key that signs the attestation report.",
         )
     chain.tell(verdict, "AMD", ROOTS)
     if chain.certificates[-2] in chain.unlisted:
@@ -72,8 +74,8 @@ def verify_report(
     if report_data is not None and report[0x50:0x90] != report_data.ljust(64, b"\0"):
         raise UnsoundError(
             "machine",
-            "The report attests different data, so the parts of the evidence come from two different"
-            " machines.",
+            "The report attests different data than the rest of the evidence contains, so the parts of the"
+            " evidence come from two different machines.",
         )
     verdict.say("machine", f"The {signer} matches the machine and firmware in the report.")
     if policy & _DEBUG:
@@ -124,21 +126,27 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: ChainSearch
     mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
     leaves = [leaf for leaf in walk.pool.certificates if mark in leaf.extensions]
     if not leaves:
-        raise UnsoundError("chain", f"The {signer} certificate is missing. Add it as an endorsement.")
+        raise UnsoundError(
+            "chain",
+            f"The {signer} certificate is missing. Add it as an endorsement (a supporting file from the"
+            " hardware vendor). It certifies the AMD key that signs the attestation report.",
+        )
     if signer == "VCEK":
         leaves = [leaf for leaf in leaves if is_of_chip(leaf, report)]
     if not leaves:
         wanted = chip if any(chip[8:]) else chip[:8]
         raise UnsoundError(
             "machine",
-            f"None of the VCEK certificates match this chip. Add the certificate for chip {wanted.hex()}.",
+            "None of the VCEK certificates match this chip. AMD issues a separate VCEK (signing key)"
+            f" certificate for each processor. Add the certificate for chip {wanted.hex()}.",
         )
     leaves = [leaf for leaf in leaves if _is_of_firmware(leaf, report)]
     failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
     if not leaves:
         raise UnsoundError(
             "machine",
-            f"The {signer} is for a different firmware version. Download the current certificate from AMD.",
+            f"The {signer} is for a different firmware version. Download the current certificate from AMD."
+            f" The {signer} is the key that signs attestation reports, and it changes with the firmware.",
         )
     for leaf in leaves:
         walk.step()

@@ -28,10 +28,30 @@ _UNTRUSTED, _SEPT_VE_DISABLE, _MIGRATABLE = 0xFF, 1 << 28, 1 << 29
 
 def _last_part(cursor: Cursor, kind: int) -> Cursor:
     if cursor.little(2) != kind:
-        raise UnsoundError("form", "The quote does not contain its PCK certificates.")
+        raise UnsoundError(
+            "form",
+            "The quote does not contain its PCK certificates. A quote (the signed attestation report) needs"
+            " them to prove that it comes from an Intel processor.",
+        )
     part = Cursor(cursor.take(cursor.little(4)), cursor.name)
     cursor.end()
     return part
+
+
+def _check_quoting_enclave(enclave: bytes, key: bytes, bound: bytes) -> None:
+    """Check that the report covers the attestation key and comes from Intel's production enclave."""
+    if enclave[320:] != sha256(key + bound) + bytes(32):
+        raise UnsoundError(
+            "machine",
+            "The attestation key and the PCK come from different machines. The PCK is the key that Intel"
+            " certified for the processor, and it must vouch for the key that signed the evidence.",
+        )
+    if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
+        raise UnsoundError(
+            "machine",
+            "The quoting enclave is not from Intel or is running in debug mode. This component signs the"
+            " attestation evidence, so the evidence cannot be trusted.",
+        )
 
 
 def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
@@ -39,7 +59,11 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
     kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
     if (version, key_type, tee) not in ((4, 2, 0x81), (5, 2, 0x81)) or _BODY_BYTES.get(kind) != size:
-        raise UnsoundError("form", "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key.")
+        raise UnsoundError(
+            "form",
+            "This is not a version 4 or 5 TDX quote with an ECDSA P-256 key. Comity supports no other"
+            " format of Intel attestation report.",
+        )
     body, signed = cursor.take(size), quoted.report[: cursor.at]
     rest = Cursor(cursor.take(cursor.little(4)), cursor.name)
     if any(quoted.report[cursor.at :]):
@@ -47,7 +71,11 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     signature, key, rest = rest.take(64), rest.take(64), _last_part(rest, _ENCLAVE_DATA)
     enclave, enclave_signature, bound = rest.take(384), rest.take(64), rest.take(rest.little(2))
     if not (certificates := certificates_in(_last_part(rest, _PCK_CHAIN).data)):
-        raise UnsoundError("form", "The quote's PCK certificate cannot be parsed.")
+        raise UnsoundError(
+            "form",
+            "The quote's PCK certificate cannot be parsed. This Intel certificate identifies the processor"
+            " that produced the quote (the signed attestation report).",
+        )
     verdict.say("form", f"This is a version {version} TDX quote.")
 
     files, statements = tdx_collateral.unpack((*quoted.certificates, *given.endorsements))
@@ -55,14 +83,20 @@ def verify(quoted: Quoted, given: VerifierContext, verdict: Verdict) -> None:
     chain = walk.chain(certificates[0])
     chain.tell(verdict, "Intel", ROOTS)
     if not signs(certificates[0].key, enclave_signature, enclave, 256):
-        raise UnsoundError("signature", "The quoting enclave's report is not signed by the PCK.")
-    if enclave[320:] != sha256(key + bound) + bytes(32):
-        raise UnsoundError("machine", "The attestation key and the PCK come from different machines.")
-    if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
-        raise UnsoundError("machine", "The quoting enclave is not from Intel or is running in debug mode.")
+        raise UnsoundError(
+            "signature",
+            "The quoting enclave's report is not signed by the PCK, the key that Intel certified for this"
+            " processor. The quoting enclave is the Intel component that signs attestation evidence, so the"
+            " evidence cannot be trusted.",
+        )
+    _check_quoting_enclave(enclave, key, bound)
     verdict.say("machine", "Intel's quoting enclave on this machine certifies the attestation key.")
     if not signs(EcKey(256, b"\4" + key), signature, signed, 256):
-        raise UnsoundError("signature", "The quote is not signed by its attestation key.")
+        raise UnsoundError(
+            "signature",
+            "The quote is not signed by its attestation key. A quote is the hardware's attestation report,"
+            " and it cannot be trusted without a valid signature.",
+        )
     verdict.say("signature", "The quote is signed by its attestation key.")
     compare_nonce(body[520:584], given.nonce, verdict, 64)
     _check_attributes(body, verdict)

@@ -140,7 +140,11 @@ def judge(
         modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
         if not module.describes(body[64:112], body[112:120]):
-            raise UnsoundError("firmware", "The TDX module does not match Intel's TCB info.")
+            raise UnsoundError(
+                "firmware",
+                "The TDX module does not match Intel's TCB info. The module is the firmware that isolates"
+                " the VM, and the TCB info is Intel's signed list of recognized firmware.",
+            )
         if start:
             _check_level("The TDX module", module, [0, body[0]], walk, verdict)
     fitting = [stated for stated in statements if stated.content.id == "TD_QE"]
@@ -149,7 +153,9 @@ def judge(
         selected = _equals_under_mask(qe[16:20], identity.miscselect_mask, identity.miscselect)
         if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
             raise UnsoundError(
-                "firmware", "The quoting enclave does not match the identity published by Intel."
+                "firmware",
+                "The quoting enclave does not match the identity published by Intel. This component signs"
+                " the attestation evidence, so the evidence cannot be trusted.",
             )
         _check_level("The quoting enclave", identity, [0, svn], walk, verdict)
 
@@ -165,7 +171,11 @@ def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
         sgx = _sgx_fields(inside(pck.extensions[_SGX]))
         tcb = _sgx_fields(sgx[".2"])
         return sgx[".4"].hex(), sgx[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
-    raise UnsoundError("chain", "The first certificate in the quote is not a PCK certificate.")
+    raise UnsoundError(
+        "chain",
+        "The first certificate in the quote is not a PCK certificate. A quote (the signed attestation"
+        " report) must list Intel's certificate for the processor first.",
+    )
 
 
 def _newest_signed_statement(
@@ -210,7 +220,9 @@ def _check_level(
         )
     if status is None and walk.is_fourth:
         raise UnsoundError(
-            "firmware", f"{name} does not meet any of Intel's TCB levels. Update the firmware."
+            "firmware",
+            f"{name} does not meet any of Intel's TCB levels (the firmware security versions that Intel"
+            " recognizes). Update the firmware.",
         )
     if status == "UpToDate":
         verdict.say("firmware", f"{name} is up to date.")

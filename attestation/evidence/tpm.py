@@ -59,13 +59,19 @@ def _take_sized(cursor: Cursor) -> bytes:
 def attest_of(message: bytes) -> Attest:
     cursor = Cursor(message, "The quote")
     if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
-        raise UnsoundError("form", "The message is not a TPM 2.0 quote.")
+        raise UnsoundError(
+            "form", "The message is not a TPM 2.0 quote (a signed report of the machine's measurements)."
+        )
     signer, nonce, _clock, firmware = _take_sized(cursor), _take_sized(cursor), cursor.take(17), cursor.big(8)
     selected: list[tuple[int, int]] = []
     for count in range(cursor.big(4)):
         bank, size = cursor.big(2), cursor.big(1)
         if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
-            raise UnsoundError("form", "The quote selects invalid TPM registers.")
+            raise UnsoundError(
+                "form",
+                "The quote selects invalid TPM registers. A quote (the TPM's signed report) must list its"
+                " measurement registers in a supported format.",
+            )
         bits = cursor.little(size)
         selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
     digest = _take_sized(cursor)
@@ -79,7 +85,11 @@ def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) ->
     quoted = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
     cursor.end()
     if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
-        raise UnsoundError("signature", "The register values do not match the TPM's quote.")
+        raise UnsoundError(
+            "signature",
+            "The register values do not match the TPM's quote. The measurements in the evidence are not the"
+            " ones that the TPM signed.",
+        )
     covered = {f"pcr{number}": quoted[_SHA256, number] for number in PCRS if (_SHA256, number) in quoted}
     if missing := ", ".join(str(number) for number in PCRS if f"pcr{number}" not in covered):
         verdict.say("configuration", f"The quote omits these SHA-256 registers: {missing}.", 1)
@@ -127,7 +137,11 @@ def _check_signature(quoted: Quoted) -> int:
         salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
         good = any(key.verifies(parts[0], quoted.report, sha, salt) for salt in salts)
     if not good:
-        raise UnsoundError("signature", "The quote is not signed by the attestation key.")
+        raise UnsoundError(
+            "signature",
+            "The quote is not signed by the attestation key. A quote is the TPM's report of the machine's"
+            " measurements, and it cannot be trusted without a valid signature.",
+        )
     return sha
 
 

@@ -163,7 +163,10 @@ def checkpoint_of(note: Note) -> Checkpoint:
     """Raises: DecodeError: the text of the note is not a checkpoint."""
     match = _CHECKPOINT.fullmatch(note.text)
     if match is None or int(match[2]) > INT_MAX:
-        raise DecodeError("a checkpoint must have one line each for its origin, size, and root hash")
+        raise DecodeError(
+            "a checkpoint must have one line each for its origin, size, and root hash (the origin is the"
+            " name of the log)"
+        )
     return Checkpoint(match[1], int(match[2]), from_base64(match[3], DIGEST_BYTES))
 
 

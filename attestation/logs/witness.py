@@ -45,7 +45,7 @@ def parse_request(data: bytes) -> AddCheckpoint:
     if match is None:
         raise DecodeError(
             f"a request must consist of the old size, at most {_HASHES_MAX} hashes, an empty line, and a"
-            " signed note"
+            " signed note (the log checkpoint that the witness is asked to cosign)"
         )
     proof = tuple(from_base64(line, DIGEST_BYTES) for line in match[2].decode().split())
     return AddCheckpoint(int(match[1]), proof, data[match.end() :])

@@ -184,7 +184,11 @@ class Holdings:
         )
         is_early = now is not None and state.body.started > now + ASK_AHEAD_S
         if len(self._coming) >= EPOCHS_COMING_MAX:
-            raise VerificationError("epoch_early", "too many earlier epochs have not started yet", record.id)
+            raise VerificationError(
+                "epoch_early",
+                "cannot accept this epoch, because too many earlier epochs have not started yet",
+                record.id,
+            )
         # Records of new members verify from now on. The epoch in force decides which records count.
         self.directory.admit_members(state.body.members, state.body.ballot_keys)
         (self._coming if is_early or self._coming else self._epochs).append(state)
@@ -452,11 +456,12 @@ class Holdings:
         overrun = excess(record.body, self.edition, size) if self._examines else None
         if overrun is not None:
             raise DecodeError(
-                f"`{overrun.what}` is {overrun.count}, but the epoch's engines support at most {overrun.most}"
+                f"the record exceeds a limit of the coalition's policy evaluation engines: `{overrun.what}`"
+                f" is {overrun.count}, but the epoch's engines support at most {overrun.most}"
             )
         rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
         if rule := rule_beyond(rules, self.edition):
-            raise DecodeError(f"{rule}, which the epoch's engines do not support")
+            raise DecodeError(f"unsupported policy feature: {rule}, which the epoch's engines do not support")
 
     def _header_problem(self, record: SignedRecord) -> VerificationError | None:
         if record.header.kind == "epoch":

@@ -130,7 +130,10 @@ class TrackedIntent:
     def last_ask(self) -> VerifiedRecord[Ask]:
         """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
         if self.ask is None:
-            raise LocalProtocolError("cannot settle an intent that has no vote request")
+            raise LocalProtocolError(
+                "cannot settle an intent that has no vote request; the members must first be asked to vote"
+                " on it"
+            )
         return self.ask
 
 

@@ -209,7 +209,7 @@ def parse_terms(text: str) -> Terms:
     for part in text.split(";"):
         match = _TERM.fullmatch(part)
         if match is None:
-            raise DecodeError(f"`{part.strip()}` is not a valid term")
+            raise DecodeError(f"`{part.strip()}` is not a valid term in a rule annotation")
         term = (match["code"], _parameters(match["parameters"]))
         if term in terms:
             raise DecodeError(f"`{part.strip()}` is listed twice")

@@ -103,7 +103,8 @@ def planned_job(
     origin = run.remote_job_origin
     if origin is None:
         raise dg.DagsterInvariantViolationError(
-            f"Cannot relaunch run {run.run_id}, because it has no job origin."
+            f"Cannot relaunch run {run.run_id}, because it has no job origin. Dagster did not record which"
+            " code location the run's job came from."
         )
     location = workspace.get_code_location(location_of(run))
     job = location.get_job(

@@ -370,8 +370,9 @@ class GovernedStep(Course):
             if reports_values(output.dagster_type):
                 raise WriteRefused(
                     f"The output of step {self.name} {why}, but the type check for"
-                    f" {output.dagster_type.display_name} would report on all of its data. Annotate the"
-                    " output as a plain pandas.DataFrame or pyarrow.Table.",
+                    f" {output.dagster_type.display_name} would report on all of its data. A custom Dagster"
+                    " type check could expose protected values in the event log. Annotate the output as a"
+                    " plain pandas.DataFrame or pyarrow.Table.",
                     [TermForm("type_reports_values", {"type": output.dagster_type.display_name})],
                     self.answer,
                 )

@@ -134,7 +134,8 @@ class ManagedOutput(SavedOutput):
         content = stored_content(self._manager, self.storing, self.value, under_permit, handed_over)
         if content is UNBOUND:
             raise UnhashableError(
-                f"{with_article(kind.__name__)} is only a reference to data, or has no stable representation"
+                f"cannot hash the output, because {with_article(kind.__name__)} is only a reference to data,"
+                " or has no stable representation"
             )
         return content
 

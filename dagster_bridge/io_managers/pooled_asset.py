@@ -190,8 +190,8 @@ def _production_gate(context: StepExecutionContext) -> Gate:
         )
     if options.requester is not None or ticket_in(context.dagster_run.tags):
         raise ConfigError(
-            "Pooled queries require an automation credential. Materialize the asset in a run that has no"
-            " launch ticket."
+            "Pooled queries require an automation credential, so they cannot run on behalf of a person or"
+            " an agent. Materialize the asset in a run that has no launch ticket."
         )
     return gate
 

@@ -157,7 +157,9 @@ def agent_under(core: CoalitionCore, text: str) -> tuple[Agent, list[VerifiedRec
         held = there.holdings.get(record.header.authority, Credential)
         ticket = verify(record, there.holdings.directory)
         if held is None or not is_a(ticket, LaunchTicket):
-            raise ValueError("a record is not a launch ticket signed with a known credential")
+            raise ValueError(
+                "one of the submitted records is not a launch ticket signed with a known credential"
+            )
         credentials[there] = held
         tickets.append(ticket)
     holders = {

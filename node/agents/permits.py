@@ -72,7 +72,7 @@ class PermittedCall:
         with trio.CancelScope(shield=bool(self.request.version)):
             async with self.calls.turn(self.agent.subject, is_counted=self.is_counted):
                 return await self.service.call(function, *arguments)
-        raise AssertionError("nothing cancels this scope")
+        raise AssertionError("unreachable code: nothing cancels this scope")
 
     def _lists(self, tables: list[Table], asset: str) -> object:
         """The newest versions of the lists that can apply to the extract of some tables, and to a result."""

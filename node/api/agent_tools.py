@@ -386,7 +386,8 @@ class _Call(PermittedCall):
                 return await self._try_work(wanted, asset, ends)
         raise Refused(
             "inputs_changed",
-            "A decision or a list used to filter rows kept changing during the call.",
+            "The call could not finish, because a policy decision or a list used to filter rows kept"
+            " changing during the call.",
             hint="Try again.",
         )
 

@@ -212,7 +212,9 @@ def _repeats_seconds(text: str) -> float:
     except ValueError:
         value = -1.0
     if not 0.0 <= value <= REPEATS_S_MAX:
-        raise Refused("form_invalid", f"{REPEATS} must be between 0 and {REPEATS_S_MAX:g} seconds.", 422)
+        raise Refused(
+            "form_invalid", f"The HTTP header {REPEATS} must be between 0 and {REPEATS_S_MAX:g} seconds.", 422
+        )
     return value
 
 

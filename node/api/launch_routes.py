@@ -69,7 +69,9 @@ async def launch(at: At, form: LaunchForm) -> Response:
 async def standings(at: At, form: StandingsForm) -> Response:
     """Get the status of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
-        raise Refused("form_invalid", f"`runs` can have at most {RUNS_ASKED_MAX} entries.", 422)
+        raise Refused(
+            "form_invalid", f"The request field `runs` can have at most {RUNS_ASKED_MAX} entries.", 422
+        )
     return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
 
 

@@ -40,7 +40,7 @@ async def submit(at: At, form: RecordForm) -> Response:
     try:
         data = base64.b64decode(form.record, validate=True)
     except ValueError as exc:
-        raise Refused("form_invalid", "`record` is not valid base64.", 422) from exc
+        raise Refused("form_invalid", "The request field `record` is not valid base64.", 422) from exc
     at = await _context_for_record(at, data)
     return await at.answer(submit_record, at.core, data)
 

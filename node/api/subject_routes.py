@@ -60,5 +60,10 @@ def _intent_of(core: CoalitionCore, start: str) -> bytes:
     start_id = id_in_form(start, "start")
     started = core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
     if started is None or started.member != core.identity.member:
-        raise Refused("start_unknown", "Your organization has no start record with this ID.", 404)
+        raise Refused(
+            "start_unknown",
+            "Your organization has no start record with this ID. The node creates a start record when a"
+            " step begins work on an output.",
+            404,
+        )
     return started.body.intent

@@ -194,7 +194,10 @@ class _RowChecker:
         if not bundle:
             unproved = self.result.audit.words("own.unproved")
             if any(row.bundle or unproved not in row.own_word for row in rows):
-                raise wrong(f"a row for record {record[:16]} has no bundle but is not marked as unverified")
+                raise wrong(
+                    f"a row for record {record[:16]} has no bundle but is not marked as unverified; every"
+                    " row of the audit report must have one or the other"
+                )
             return
         if bundle != self._name:
             self._open(bundle)

@@ -68,15 +68,21 @@ class Stated(msgspec.Struct, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.subtrees and self.after is None:
-            raise ValueError("only a report that continues an earlier report can omit record IDs")
+            raise ValueError(
+                "only a report that continues an earlier report can omit record IDs; a full audit report"
+                " must list every ID in the log"
+            )
         for origin, subtrees in self.subtrees.items():
             end = 0
             for first, leaves, _ in subtrees:
                 if list(subtrees_between(first, first + leaves)) != [(first, leaves)]:
-                    raise ValueError(f"the leaves starting at {first} do not form a subtree")
+                    raise ValueError(
+                        f"the leaves starting at {first} do not form a subtree of the audit log's Merkle tree"
+                    )
                 if not end <= first <= self.logs.get(origin, 0) - leaves:
                     raise ValueError(
-                        f"the subtree at {first} overlaps another subtree or extends past the end of its log"
+                        f"in the audit log's Merkle tree, the subtree at {first} overlaps another subtree or"
+                        " extends past the end of its log"
                     )
                 end = first + leaves
 
@@ -245,7 +251,7 @@ def headers_of(folder: Path, stated: Stated) -> Iterator[tuple[int, bytes, Headi
         count += 1
         yield place, record, heading_of(record, next(lines, b""))
     if count < len(places):
-        raise wrong(f"the report is missing record IDs for the range that {HEADERS} covers")
+        raise wrong(f"the report is missing record IDs for the range of log entries in the file {HEADERS}")
 
 
 def scratch_database(tables: str) -> closing[sqlite3.Connection]:

@@ -104,7 +104,7 @@ def read_lines(folder: Path, statement: Statement) -> list[Line]:
         DecodeError, VerificationError: the files contradict themselves.
     """
     if not {LINES, CSV} <= statement.files.keys():
-        raise wrong(f"a usage statement must list both {LINES} and {CSV}")
+        raise wrong(f"the list of files in a usage statement must include both {LINES} and {CSV}")
     if others := statement.files.keys() - {LINES, CSV, ROOTS}:
         raise wrong(f"the usage statement lists an unexpected file: {min(others)}")
     with (folder / LINES).open("rb") as file:

@@ -39,13 +39,19 @@ class Cleared(Generic[U_co]):
 
     def __init__(self, request: Request[U_co], seal: _Seal) -> None:
         if seal is not _SEAL:
-            raise LocalProtocolError("a clearance can be created only by `clear`")
+            raise LocalProtocolError(
+                "a clearance can be created only by `clear`, the function that checks whether an operation"
+                " is allowed"
+            )
         self._request, self._call = request, running_call()
 
     @property
     def request(self) -> Request[U_co]:
         if self._call is not running_call():
-            raise LocalProtocolError("a clearance was used outside the call that created it")
+            raise LocalProtocolError(
+                "a clearance was used outside the call that created it; the permission check must be"
+                " repeated in each call"
+            )
         return self._request
 
 

@@ -166,7 +166,10 @@ class SourcesForm:
         used = {at for positions in wanted.values() for at in positions}
         if not all(0 <= at < len(self.lists) for at in used):
             raise Refused(
-                "form_invalid", "An asset in `sources` refers to a file list that does not exist.", 422
+                "form_invalid",
+                "An asset in the request field `sources` refers to a file list that does not exist in the"
+                " request.",
+                422,
             )
         if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
             raise Refused("form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422)

@@ -359,7 +359,8 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
             if record.header.kind != kind:
                 raise document.error(
                     ("records", kind),
-                    f"this list contains a record of a different kind ({record.header.kind})",
+                    f"this list contains a record of a different kind ({record.header.kind}); each list"
+                    " under `records` may contain only the kind that it is named after",
                 )
     try:
         file = CoalitionFile(

@@ -311,7 +311,11 @@ def _recognitions(
         except ConfigError as exc:
             raise document.error((*key, "roots"), str(exc)) from exc
         if roots.coalition in by_coalition:
-            raise document.error((*key, "roots"), f"an earlier entry already recognizes {roots.name}")
+            raise document.error(
+                (*key, "roots"),
+                f"an earlier entry already recognizes {roots.name}. List each recognized coalition only"
+                " once.",
+            )
         end = calendar.timegm(entry.until.timetuple()) if entry.until else 0
         if entry.until and end <= 0:
             raise document.error(

@@ -35,7 +35,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         if edition < Edition.FIFTH and (name := next(_exempt_from_a_class(entry.policy), "")):
             raise ConfigError(
                 f"Policy {entry.name} requires a coalition upgrade. Without it, column {name} would keep its"
-                f" class even though it is listed as `plain`.{wider}"
+                f" class even though it is listed as `plain` (unclassified).{wider}"
             )
         require_known_rules(entry.policy.rules, edition, f"Policy {entry.name}")
 

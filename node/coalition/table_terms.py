@@ -61,7 +61,8 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
         try:
             if name.casefold() == (entry.person or "").casefold():
                 raise ValueError(
-                    "the `person` column can't also be a key or a measure. Remove it from this list."
+                    "the `person` column can't also be a key or a measure (a column to group by or to"
+                    " aggregate). Remove it from this list."
                 )
             if spelled.setdefault(name.casefold(), name) != name:
                 raise ValueError(
@@ -77,8 +78,8 @@ def _terms(document: TomlDocument, key: Key, entry: TableEntry) -> Terms:
     if not 0 < len(columns) <= COLUMNS_MAX:
         raise document.error(
             key,
-            f"a table must have 1 to {COLUMNS_MAX} keys and measures in total, for example: keys = {{ ward ="
-            ' "text" }',
+            f"a table must have 1 to {COLUMNS_MAX} keys and measures in total (columns to group by and to"
+            ' aggregate), for example: keys = { ward = "text" }',
         )
     return Terms(
         name=entry.name,
@@ -147,8 +148,9 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
         )
     if key and entry.edges:
         raise ValueError(
-            "`edges` has no effect on a key, because queries can compare a key with any value. Remove"
-            " `edges`, or remove the column from `keys`."
+            "`edges` has no effect on a key, because queries can compare a key with any value. Only"
+            " measures (aggregated columns) need these comparison thresholds. Remove `edges`, or remove the"
+            " column from `keys`."
         )
     return Column(
         name,
@@ -165,7 +167,8 @@ def _measure_column(name: str, written: str | MeasureEntry, key: Column | None) 
 def _cutoffs(edges: Sequence[int | float]) -> tuple[str, ...]:
     if len(edges) > CUTOFFS_MAX:
         raise ValueError(
-            f"a measure can have at most {CUTOFFS_MAX} edges. Remove some edges, or make the column a key."
+            f"a measure can have at most {CUTOFFS_MAX} edges (thresholds that queries can compare the column"
+            " with). Remove some edges, or make the column a key."
         )
     try:
         return _edges(edges)

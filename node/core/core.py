@@ -362,7 +362,9 @@ class CoalitionCore(BaseCore):
         """
         page = decode_answer(payload)
         if not isinstance(page, PageFrame):
-            raise DecodeError("the response is not a page of records")
+            raise DecodeError(
+                "the response is not a page of records, which is what this node requested from its peer"
+            )
         records = [decode_record(data) for data in page.epochs]
         commits = [record for record in records if record.header.kind == "commit"]
         epochs = [record for record in records if record.header.kind == "epoch"]
@@ -373,7 +375,8 @@ class CoalitionCore(BaseCore):
         if coming >= EPOCHS_COMING_MAX and any(record.header.number > newest for record in epochs):
             # The page comes again, and its epochs are taken when the clock is right.
             raise DecodeError(
-                f"according to this machine's clock, {coming} earlier epochs have not started yet"
+                f"cannot accept a newer epoch, because according to this machine's clock, {coming} earlier"
+                " epochs have not started yet"
             )
         return page
 

@@ -32,12 +32,15 @@ def wrapped(certificate: bytes, key: bytes, secret: bytes) -> bytes:
     if key[2:4] != _SHA256 or not 0 < len(secret) <= SECRET_BYTES_MAX:
         raise DecodeError(
             f"a TPM challenge must be 1 to {SECRET_BYTES_MAX} bytes, and the key's name algorithm must be"
-            " SHA-256"
+            " SHA-256 (this is the hash that the TPM uses to identify the key)"
         )
     try:
         seed, sealed = _seed(certificate)
     except ValueError as error:
-        raise DecodeError("the endorsement certificate has no usable RSA-2048 or P-256 key") from error
+        raise DecodeError(
+            "the endorsement certificate has no usable RSA-2048 or P-256 key (this is the manufacturer's"
+            " certificate for the TPM)"
+        ) from error
     name = _SHA256 + sha256(key)
     # CFB is built from single blocks, because `cryptography` moves that mode between its versions.
     blocks = Cipher(algorithms.AES(_derived(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305

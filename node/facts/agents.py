@@ -17,7 +17,9 @@ from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
 def requests_of(core: CoalitionCore) -> AgentRequests:
     requests = core.coalitions.agent_requests
     if requests is None:
-        raise LocalProtocolError("this core does not store agent requests")
+        raise LocalProtocolError(
+            "cannot access agent requests, because this node was opened without a store for them"
+        )
     return requests
 
 

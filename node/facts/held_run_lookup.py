@@ -96,4 +96,7 @@ def decode_held_run(row: RunRow) -> HeldRun:
     try:
         return msgspec.json.decode(row.state, type=HeldRun)
     except msgspec.DecodeError as exc:
-        raise StoreError(f"The entry for the held run {row.run!r:.80} is corrupted in the store.") from exc
+        raise StoreError(
+            f"The entry for the held run {row.run!r:.80} is corrupted in the store. A held run is one that"
+            " is waiting for a decision before it starts."
+        ) from exc

@@ -99,7 +99,8 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
             hint = "Upgrade Comity in the environment where the step runs."
             raise Refused(
                 "column_not_permitted",
-                f"The column {name} is withheld by a wildcard in the policy.",
+                f"The column {name} is withheld by a wildcard in the policy, but the step's output still"
+                " contains it.",
                 hint=hint,
             )
     if lacks_signature(made, permitted.claim):
@@ -110,7 +111,10 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
         raise Refused(
             "output_unsigned",
             message,
-            hint=("Run the step again. The attested process must write the output itself."),
+            hint=(
+                "Run the step again. The attested process must write the output itself, rather than leave"
+                " that to another process."
+            ),
         )
 
 
@@ -133,7 +137,7 @@ def require_free_slot(
                 raise Refused(
                     "slot_taken",
                     f"The latest version of {asset} changed to generation {generation} after this step was"
-                    " submitted.",
+                    " submitted. A generation is a version's sequence number.",
                     hint="Run the step again to request the next generation.",
                 )
             slot = (core.identity.member, asset, partition, item.generation)

@@ -109,5 +109,7 @@ def require_attested(classes: Iterable[PermittedClass], recipient: Recipient) ->
             PublicKey(ED25519, key), recipient_statement(recipient.key), recipient.signature
         ):
             raise Refused(
-                "key_refused", "Keys are provided only to the process that was attested for this permit."
+                "key_refused",
+                "Keys are provided only to the process that was attested for this permit. That process did"
+                " not sign this request for decryption keys.",
             )

@@ -130,7 +130,10 @@ class RunEvents:
         intent, permit = self._records.body(begun.intent, Intent), self._records.body(begun.permit, Permit)
         permitted = next(permitted_items(intent, permit, begun.asset, partition), None)
         if permitted is None:
-            raise DecodeError(f"start record {start.hex()[:16]} is not covered by its permit")
+            raise DecodeError(
+                f"start record {start.hex()[:16]} is not covered by its permit: the step began work on an"
+                " output that the permit does not list"
+            )
         about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
         return _Run(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
 

@@ -622,7 +622,7 @@ class Config:
         document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
         for name, value in document.read(fields_of(Config)).items():
             if value != given[name]:
-                raise document.error((name,), f"{given[name]!r} must be written as {value!r}")
+                raise document.error((name,), f"the value {given[name]!r} must be written as {value!r}")
         problem = _disagreement(self)
         if problem is not None:
             raise MisfitError((problem[0],), problem[1])

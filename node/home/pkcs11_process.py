@@ -32,7 +32,10 @@ def _answer(p11: Any, asked: dict[str, Any]) -> dict[str, Any]:
     if not slots:
         return {"gone": "no matching token was found. Connect the token, or check the key address."}
     if len(slots) > 1:
-        raise _WrongError(f"{len(slots)} tokens match this key address. Add token= or serial= to select one.")
+        raise _WrongError(
+            f"{len(slots)} tokens match this key address. Add token= or serial= to select one of these"
+            " PKCS#11 devices."
+        )
     token, kind, pin = slots[0].get_token(), p11.ObjectClass, asked["pin"]
     wanted = {p11.Attribute.LABEL: path.get("object", b"").decode(), p11.Attribute.ID: path.get("id")}
     wanted = {name: value for name, value in wanted.items() if value}

@@ -86,8 +86,9 @@ def recalled(home: Home, entry: Remembered) -> Device:
         if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError(
                 f"{text}. The address was not used, because the node has write access to that file and you"
-                " haven't confirmed the address. Specify your key with --organization-key or"
-                " COMITY_ORGANIZATION_KEY, or run the command in a terminal to confirm the address."
+                " haven't confirmed the address. A compromised node could have changed it. Specify your key"
+                " with --organization-key or COMITY_ORGANIZATION_KEY, or run the command in a terminal to"
+                " confirm the address."
             )
         _confirm(home, entry)
     return device

@@ -49,7 +49,8 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
     if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
         raise Refused(
             "form_invalid",
-            f"The part must lie within the index, and the index can be at most {INDEX_BYTES_MAX} bytes.",
+            "Invalid upload of an index of person IDs. The part must lie within the index, and the index"
+            f" can be at most {INDEX_BYTES_MAX} bytes.",
             422,
         )
     if path.exists():
@@ -83,7 +84,10 @@ def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
     heading = heading_in(home, id_in_form(digest, "subjects"))
     if heading is None or heading.salt not in salts:
         raise Refused(
-            "form_invalid", "subjects: the node has no index with this digest for this version", 422
+            "form_invalid",
+            "subjects: the node has no index with this digest for this version. Upload the index of person"
+            " IDs before recording the version.",
+            422,
         )
 
 
@@ -134,7 +138,10 @@ def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
     heading = heading_of(data[:HEADING_BYTES_MAX])
     key = derived_key(home, heading.salt) if heading is not None else b""
     if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
-        raise ConfigError("its index was modified or was built with a different secret")
+        raise ConfigError(
+            "its index was modified or was built with a different secret, so the person IDs in the list"
+            " cannot be looked up"
+        )
     places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
     hashes, spellings = bytearray(), bytearray()
     for at in places:

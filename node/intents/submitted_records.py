@@ -58,7 +58,8 @@ def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:
     if claim == LOOKED:
         raise Refused(
             "look_refused",
-            "Viewing a result is recorded only when the rows are displayed. Use `comity release show`.",
+            "A record that someone viewed a result cannot be submitted directly. Viewing a result is"
+            " recorded only when the rows are displayed. Use `comity release show`.",
             409,
         )
     if kind == "epoch":

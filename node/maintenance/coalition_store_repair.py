@@ -152,7 +152,11 @@ def _start_in(other: _Share, source: _Share, version: Actuation) -> str:
     started = source.core.holdings.get(version.start, Start)
     twins = other.starts.get((version.asset, version.partition, started.body.run.run)) if started else None
     if not twins:
-        raise Refused("start_unknown", f"That coalition has no start record for {version.asset}.")
+        raise Refused(
+            "start_unknown",
+            "Cannot restore a missing record in one of the step's coalitions. That coalition has no start"
+            f" record for {version.asset}, which would show that the step began work on it.",
+        )
     return twins[-1].id.hex()
 
 

@@ -176,12 +176,16 @@ def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord
     own = [row for row in rows if row["subject"] == signer.subject and row["not_after"] > ending.ends]
     if not own:
         raise ConfigError(
-            f"The renewal can't extend past the credential for {signer.subject}. Renew that credential first."
+            f"The renewal can't extend past the credential for {signer.subject}, under which the original"
+            " record was signed. Renew that credential first."
         )
     above = hand.credential(max(own, key=lambda row: row["not_after"])["credential"])
     author, limits = hand.holder(key, above), credential_body(above)
     if record.header.key != author.signer.key_id or not is_genuine(record, _directory(hand, earlier)):
-        raise ConfigError(f"The original record was not signed with the key {key}.")
+        raise ConfigError(
+            f"The original record was not signed with the key {key}. A renewal must be signed with the same"
+            " key as the record that it renews."
+        )
     end = min(next_end(ending), limits.not_after)
     successor = _successor(author, record, end, limits.not_before)
     if ending.kind == "credential" and (bound := widened(credential_body(successor), limits)):

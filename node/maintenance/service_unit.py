@@ -39,7 +39,9 @@ def write_service_unit(home: Home) -> Path | None:
         ("ProtectHome=yes\n", "ProtectHome=read-only\n"),
     ):
         if before not in text:
-            raise AssertionError(f"{UNIT} doesn't contain {before!r}")
+            raise AssertionError(
+                f"the systemd unit template {UNIT} doesn't contain the expected text {before!r}"
+            )
         text = text.replace(before, after, 1)
     path = home.path / UNIT
     write_file(path, text.encode(), mode=PUBLIC)

@@ -87,7 +87,10 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
     if reason := why_not_asked(core, question):
         raise _refused(f"Cannot submit the query: {reason}.")
     if core.observed().covers(own_asset(core, question, POOLED)):
-        raise _refused(f"{POOLED}/** is in audit mode, but pooling site responses requires a permit.")
+        raise _refused(
+            f"{POOLED}/** is in audit mode, but pooling site responses requires a permit. Pooled query"
+            " results are stored under that pattern, so end audit mode for it first."
+        )
     core.publish([question.record], durable=True)
     return question
 
@@ -199,7 +202,12 @@ def keep_pooled(core: CoalitionCore, home: Home, form: PooledForm) -> tuple[Coal
             continue
         if form.file is not None:
             if (form.file.digest, form.file.is_sealed) != (twin.body.content.digest, bool(twin.body.seal)):
-                raise Refused("form_invalid", "`file` does not match the version's record.", 422)
+                raise Refused(
+                    "form_invalid",
+                    "The request field `file` does not match the version's record. Its digest or its"
+                    " encryption status is different.",
+                    422,
+                )
             pool_files.keep_figures(home, twin.id, pool_files.Kept(form.file))
         return holder, twin
     raise Refused("not_found", "This version is not the result of a pooled query by your organization.", 404)

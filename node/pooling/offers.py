@@ -124,7 +124,8 @@ def _earlier_memory(core: CoalitionCore, home: Home, form: OfferForm) -> bytes |
     if len(memories) > 1:
         raise refused(
             "This data was previously offered under a different name, and different data was offered as"
-            f" {form.table}. Comity cannot check new responses against both response histories.",
+            f" {form.table}. Each of those offers has its own history of responses, which protects small"
+            " groups. Comity cannot check new responses against both response histories.",
             "Ask the members to define a table with a new name.",
         )
     return next(iter(memories), None)

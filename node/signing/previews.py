@@ -73,17 +73,20 @@ def passed_preview(hand: Hand, realm: str) -> PassedPreview:
         # The node lists the newest first. An earlier intent for the same work does not count.
         by_slots.setdefault(slots, request)
     if not by_slots:
-        raise ConfigError(f"{realm} has not passed, because no steps have been submitted in it.")
+        raise ConfigError(
+            f"The preview environment {realm} has not passed, because no steps have been submitted in it."
+        )
     code = str(next(iter(by_slots.values()))["intent"]["body"]["code"]["digest"])
     newest = [request for request in by_slots.values() if request["intent"]["body"]["code"]["digest"] == code]
     revoked_ones = {row["credential"] for row in reader.credentials() if row["state"] == "revoked"}
     if any(request["intent"]["body"]["credential"] in revoked_ones for request in newest):
         raise ConfigError(
-            f"{realm} has ended, so its versions are no longer valid. Start the preview and run it again."
+            f"The preview environment {realm} has ended, so its versions are no longer valid. Start the"
+            " preview and run it again."
         )
     problems = [problem for request in newest for problem in _problems(request)]
     if problems:
-        raise ConfigError(f"{realm} has not passed: {'; '.join(problems)}")
+        raise ConfigError(f"The preview environment {realm} has not passed: {'; '.join(problems)}")
     versions = [work for request in newest for work in request["work"] if work["state"] == "promoted"]
     evidence: list[Any] = [entry for request in newest for entry in request["intent"].get("evidence") or ()]
     installed = {str(entry["distributions"]) for entry in evidence}

@@ -64,7 +64,10 @@ def reference_record(
         ConfigError: no measurements are given, or one of them is malformed.
     """
     if not (distributions and code) and (machines is None or distributions or code or locks):
-        raise ConfigError("Specify at least one --distributions and one --code, or use --from-intent.")
+        raise ConfigError(
+            "Specify at least one --distributions and one --code, or use --from-intent. A reference value"
+            " needs digests of both the installed packages and the code."
+        )
     body = ReferenceValues(
         salt=NO_SALT,
         distributions=_digests(distributions),
@@ -95,8 +98,8 @@ class Machines:
 
         if not self.platforms and (self.firmware or self.images or not self.roots):
             raise ConfigError(
-                f"No {self.kind} platform was specified. Use --platform, or specify an intent that includes"
-                f" {self.kind} evidence."
+                f"No {self.kind} platform was specified. A platform is the expected measurement of a"
+                f" machine. Use --platform, or specify an intent that includes {self.kind} evidence."
             )
         require_firmware(self.kind, self.firmware)
         return msgspec.structs.replace(
@@ -132,6 +135,7 @@ def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) ->
     if not is_endorsement(kind, data):
         raise ConfigError(
             f"{path} is corrupted, or contains no certificate, revocation list, or collateral for {kind}."
+            " Collateral is the vendor's signed data about its firmware."
         )
     if b"PRIVATE KEY-----" in data:
         raise ConfigError(

@@ -80,10 +80,11 @@ def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSumm
     fitting = [agent for agent in fitting if agent["member"] == member] or fitting
     if len(fitting) != 1:
         known = first_of([agent["agent"] for agent in fitting or listed]) or "none"
-        who = "More than one agent is" if fitting else "No agent is"
+        count = "more than one" if fitting else "no"
         raise Refused(
             "not_found",
-            f"{who} named {name!r:.80}. Choose from: {known}.",
+            f"Cannot identify the agent {name!r:.80}, because {count} agent has that name. Choose from:"
+            f" {known}.",
             404,
             "To list all agents, run: comity agent list",
         )

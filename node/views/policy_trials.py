@@ -130,7 +130,11 @@ def _page(core: CoalitionCore, form: DecisionTrialForm) -> tuple[list[SignedReco
         except ValueError:
             before = None
         if kind not in _KINDS or (place and before is None):
-            raise Refused("form_invalid", "`before` must be the `next` value from a previous page.", 422)
+            raise Refused(
+                "form_invalid",
+                "The pagination cursor `before` must be the `next` value from a previous page.",
+                422,
+            )
     decisions = core.store.of_kind(kind, coalition=core.coalition, before=before, limit=PAGE_DECISIONS)
     kept = [record for record in decisions if record.header.at >= form.since]
     if len(kept) == PAGE_DECISIONS:

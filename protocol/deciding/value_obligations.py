@@ -106,12 +106,16 @@ def _text_as_written(escaped: str) -> str:
     text = column_as_written(escaped)
     if "\0" in text:
         raise DecodeError(
-            "the `text` of `fixed` must not contain _x0000_, because databases cannot store NUL characters"
+            "in a mask, the `text` of `fixed` must not contain _x0000_ (an escaped NUL), because databases"
+            " cannot store NUL characters"
         )
     try:
         return text.encode("utf-16-be", "surrogatepass").decode("utf-16-be")
     except UnicodeDecodeError:
-        raise DecodeError("the `text` of `fixed` contains an incomplete surrogate pair") from None
+        raise DecodeError(
+            "in a mask, the `text` of `fixed` contains an incomplete surrogate pair, so it is not valid"
+            " Unicode"
+        ) from None
 
 
 def period_of(code: str, parameters: Parameters) -> int | None:

@@ -343,7 +343,7 @@ def decode_request(data: bytes) -> Request:
     frame = _decode(data)
     if isinstance(frame, Request):
         return frame
-    raise DecodeError("not a request")
+    raise DecodeError("the peer's message is not a request")
 
 
 def decode_answer(data: bytes) -> Answer:
@@ -351,7 +351,7 @@ def decode_answer(data: bytes) -> Answer:
     frame = _decode(data)
     if isinstance(frame, Answer):
         return frame
-    raise DecodeError("not a response")
+    raise DecodeError("the peer's message is not a response")
 
 
 def _decode(data: bytes) -> Frame:
@@ -359,5 +359,5 @@ def _decode(data: bytes) -> Frame:
     try:
         frame: Frame = msgspec.convert(value, Frame, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError) as exc:
-        raise DecodeError(f"not a frame: {exc}") from exc
+        raise DecodeError(f"the peer's message is not a valid protocol frame: {exc}") from exc
     return frame

@@ -50,4 +50,4 @@ def decode_notice(data: bytes) -> Notice:
     try:
         return msgspec.convert(value, Notice, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, ValueError, TypeError) as exc:
-        raise DecodeError(f"not a notice: {exc}") from exc
+        raise DecodeError(f"the peer's message is not a valid gossip notice: {exc}") from exc

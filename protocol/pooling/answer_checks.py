@@ -63,7 +63,7 @@ def _spelled(text: str, column_type: ColumnType) -> str:
             try:
                 date.fromisoformat(text)
             except ValueError as exc:
-                raise DecodeError("a group value is not a valid date") from exc
+                raise DecodeError("in the site's response, a group value is not a valid date") from exc
         case _:
             pass
     return text
@@ -126,7 +126,10 @@ def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
         case "sum" | "squares" | "bins", Withheld("values" | "remainder" | "earlier" | "memory" | "full"):
             pass
         case _:
-            raise DecodeError("a cell does not match its aggregate type")
+            raise DecodeError(
+                "a cell does not match its aggregate type: the site's response contains a value that is"
+                " invalid for the requested statistic"
+            )
 
 
 def _require_range(count: Count) -> None:

@@ -118,9 +118,15 @@ def figure_table(terms: Terms, pooled: Pooled, *, in_full: bool = True) -> Figur
     rows: list[tuple[FigureCell, ...]] = []
     for part in (pooled, *pooled.parts):
         if part.plan.where != plan.where:
-            raise DecodeError("a part of the query plan uses a different filter")
+            raise DecodeError(
+                "a part of the query plan uses a different filter; subtotals must use the same WHERE clause"
+                " as the main query"
+            )
         if not {*part.plan.groups, *part.plan.figures} <= {*plan.groups, *plan.figures}:
-            raise DecodeError("a part of the query plan is not a subtotal of the plan's aggregates")
+            raise DecodeError(
+                "a part of the query plan is not a subtotal of the plan's aggregates; it uses a grouping"
+                " key or an aggregate that the main query does not"
+            )
         columns = [terms.column(figure.column) for figure in part.plan.figures]
         for row in part.rows:
             values = dict(zip(part.plan.groups, map(value_text, row.group), strict=True))

@@ -57,11 +57,13 @@ class Column(Form, frozen=True):
 
     def __post_init__(self) -> None:
         if self.measure and self.type not in ("integer", "decimal", "float"):
-            raise ValueError("a measure must be an integer, decimal, or float")
+            raise ValueError(
+                "a measure must be an integer, decimal, or float, because pooled queries aggregate its values"
+            )
         if self.measure and len(self.values) in (1, 2):
             raise ValueError(
                 "a column with only two possible values must be a key, not a measure, because its sum would"
-                " reveal a count"
+                " reveal a count (keys are columns to group by, and measures are columns to aggregate)"
             )
 
     @property
@@ -90,7 +92,8 @@ class Terms(Form, frozen=True):
         names = [name.casefold() for name in self.names]
         if len(set(names)) < len(names):
             raise ValueError(
-                "a column is listed twice, or the person column is also listed as a key or measure"
+                "in the table definition, a column is listed twice, or the person column is also listed as"
+                " a key or measure"
             )
 
     @property

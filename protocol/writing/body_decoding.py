@@ -61,7 +61,7 @@ def decode_body(record: SignedRecord, form: type[Form] = Form) -> Form:
     if record.body_bytes is None:
         raise DecodeError(f"the {record.header.kind} record has no body")
     if record.header.body.form != "clear":
-        raise DecodeError("the body is sealed")
+        raise DecodeError("cannot decode the record, because the body is sealed")
     return decode(record.body_bytes, record.kind.form, record.kind.bytes_max)
 
 

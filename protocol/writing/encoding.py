@@ -273,7 +273,10 @@ def _check_unknown(unknown: dict[str, Any], critical: Any, where: str) -> None:
     names = frozenset(critical) - {"critical"}
     for key, item in unknown.items():
         if key in names:
-            raise DecodeError(f"{where}: unsupported critical field {key[:80]!r}")
+            raise DecodeError(
+                f"{where}: unsupported critical field {key[:80]!r} (a field marked as critical cannot be"
+                " ignored)"
+            )
         if item in (0, False, "", b"", [], {}):
             raise DecodeError(f"{where}: the empty field {key[:80]!r} must be omitted")
 

@@ -169,19 +169,21 @@ def assemble(
     is_genesis = header.kind == "epoch" and header.number == 0
     if (header.coalition is None) != is_genesis:
         raise DecodeError(
-            "the coalition field must be omitted on a genesis epoch and set on every other record"
+            "the coalition field must be omitted on a genesis epoch (a coalition's first epoch) and set on"
+            " every other record"
         )
     if not _is_sorted_and_unique(header.subject):
-        raise DecodeError("subjects must be sorted and unique")
+        raise DecodeError("the record header's subjects must be sorted and unique")
     if not _is_sorted_and_unique(header.scopes):
-        raise DecodeError("scopes must be sorted and unique")
+        raise DecodeError("the record header's scopes must be sorted and unique")
     if header.outcome is None and kind.polarity == "by_outcome":
         raise DecodeError(f"the header of this {header.kind} record is missing its outcome")
     if header.outcome is not None and header.outcome not in kind.outcomes:
         raise DecodeError(f"{header.outcome!r} is not a valid outcome for {header.kind} records")
     if (header.governance is not None) != (header.kind == "actuation"):
         raise DecodeError(
-            "the governance state must be set on materialization records and omitted on all others"
+            "in record headers, the governance state must be set on materialization records and omitted on"
+            " all others"
         )
     if body_bytes is not None:
         if len(body_bytes) != header.body.size or sha256(body_bytes) != header.body.digest:

@@ -70,7 +70,8 @@ def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> li
     while not has_one_thread():
         if time.monotonic() > ends:
             raise ConfigError(
-                "The sandbox cannot be confined, because a library has started a thread. No SQL will be run."
+                "The sandbox cannot be confined, because a library has started a thread. The sandbox's"
+                " restrictions would not apply to that thread. No SQL will be run."
             )
         time.sleep(0.001)
     limits = {

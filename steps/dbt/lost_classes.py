@@ -66,9 +66,9 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
             raise unwritable(
                 "columns_undeclared",
                 f"The table's existing rows contain values in column {name!r}, which a permit now withholds"
-                " from the model's inputs, and no record assigns a data class to those values. Run dbt with"
-                " --full-refresh, or assign the class in the column's `meta`: {comity: {data_class:"
-                " CLASS}}",
+                " from the model's inputs, and no record assigns a data class to those values. The old"
+                " values would therefore be unprotected. Run dbt with --full-refresh, or assign the class"
+                " in the column's `meta`: {comity: {data_class: CLASS}}",
             )
 
 

@@ -94,7 +94,10 @@ class KernelReports:
     def _request_report(self, entry: Path, nonce: bytes) -> Quoted:
         provider = _read(entry / "provider").decode(errors="replace").strip()
         if provider != PROVIDERS[self.kind]:
-            raise OSError(errno.ENODEV, f"unexpected provider {provider[:40]!r}")
+            raise OSError(
+                errno.ENODEV,
+                f"the kernel reports an unexpected provider {provider[:40]!r} for attestation reports",
+            )
         # Below an SVSM, a guest may ask only for its own level or a higher one.
         floor = _read(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
         if floor != b"0":

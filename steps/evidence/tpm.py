@@ -226,7 +226,10 @@ class Connection:
             listed = self.call(Command.PCR_Read, (), _selection(some))[18:]
             values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
         if len(values) != 32 * len(PCRS):
-            raise ConfigError(f"The TPM at {self.path} has no SHA-256 PCR bank. Enable it in the firmware.")
+            raise ConfigError(
+                f"The TPM at {self.path} has no SHA-256 PCR bank (the set of registers that store boot"
+                " measurements). Enable it in the firmware."
+            )
         return values
 
 
@@ -328,6 +331,7 @@ class Tpm:
                         secrets=tuple(secret for secret in opened if secret is not None)[:MEMBERS_MAX],
                     )
         raise ConfigError(
-            f"The PCRs of the TPM at {self.path} changed during all {QUOTES_MAX} attempts to get a quote."
-            " Stop the program that is extending them, or try again later."
+            f"The measurement registers (PCRs) of the TPM at {self.path} changed during all {QUOTES_MAX}"
+            " attempts to get a signed report of their values. Stop the program that is updating them, or"
+            " try again later."
         )

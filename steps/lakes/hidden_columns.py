@@ -63,7 +63,8 @@ def _require_within(column: FileColumn, permitted: PermittedOutput) -> None:
     if column.origin == "unnamed":
         raise unwritable(
             NOT_ENFORCEABLE,
-            "A data file contains a dropped column whose name is no longer in the table's log.",
+            "A data file contains a dropped column whose name is no longer in the table's log. Without the"
+            " name, Comity cannot check whether the permit allows that column.",
         )
     table = pa.table({column.name: values})
     require_within(

@@ -154,7 +154,8 @@ class LakeOutput:
             raise unwritable(
                 NOT_ENFORCEABLE,
                 "To merge under a permit that filters out flagged rows, Comity must read the new rows"
-                " twice, but this value can be read only once. Return an in-memory table.",
+                " twice, but the value that the step returned can be read only once. Return an in-memory"
+                " table.",
             )
         old = lake.table(keys)
         changes = changes_in(flags, seen.names)

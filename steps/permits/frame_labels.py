@@ -31,8 +31,9 @@ def require_permitted_labels(flat: Any, layout: Layout | None, permitted: Permit
     if not _are_unrestricted([word for word in dict.fromkeys(words) if word], permitted):
         raise unwritable(
             "columns_not_named",
-            "The table pivots on or aggregates a column that the policy withholds or masks. Remove that"
-            " column, or replace the column labels with strings that the policy can classify.",
+            "The table pivots on or aggregates a column that the policy withholds or masks, so its column"
+            " labels may expose protected data. Remove that column, or replace the column labels with"
+            " strings that the policy can classify.",
         )
 
 

@@ -251,7 +251,10 @@ def _parse_count_obligation(term: TermForm) -> CountObligation:
     distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
     expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
     if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
-        raise unwritable("obligation_invalid", f"{term.code} requires a column and `{least_key}`.")
+        raise unwritable(
+            "obligation_invalid",
+            f"Invalid obligation in the permit: {term.code} requires a column and `{least_key}`.",
+        )
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
         raise unwritable(
             "obligation_invalid",

@@ -187,7 +187,8 @@ def _in_class(table: Any, value: object) -> Any:
     raise unwritable(
         NOT_ENFORCEABLE,
         f"Comity cannot rebuild {with_article(kind.__name__)}, including its attributes, from the permitted"
-        f" data. Return a plain {type(table).__name__} instead.",
+        " data. Applying the permit creates a new table, which must be converted back to the class that the"
+        f" step returned. Return a plain {type(table).__name__} instead.",
     )
 
 

@@ -199,7 +199,8 @@ def _restricted_in_batches(
             raise unwritable(
                 "staged_rows_not_permitted",
                 "The table returned different rows when it was read a second time, so its group sizes"
-                " cannot be verified. Collect it before returning it.",
+                " cannot be verified against the permit's minimum. Collect it into memory before returning"
+                " it.",
             )
 
     return RestrictedTable(

@@ -395,7 +395,8 @@ class _Compiler:
                 statistic = self._statistic(inner)
             case _:
                 raise QuestionError(
-                    f"OVER can be used only with the sum of a count or the sum of a sum. {SHARE}"
+                    "OVER can be used only with the sum of a count or the sum of a sum, such as"
+                    f" sum(count(*)) or sum(sum(x)). {SHARE}"
                 )
         if statistic.figure == self._figures.get(Figure("persons")):
             raise QuestionError(
@@ -477,14 +478,17 @@ class _Compiler:
     def _measure(self, name: str) -> Column:
         column = key_or_measure(self._terms, name)
         if not column.measure:
-            raise QuestionError(f"{name} is a key, not a measure. Group by it and use count(*) instead.")
+            raise QuestionError(
+                f"{name} is a key, not a measure, so the table definition does not allow aggregating its"
+                " values. Group by it and use count(*) instead."
+            )
         return column
 
     def _bins(self, name: str, what: str) -> int:
         if not self._measure(name).edges:
             raise QuestionError(
-                f"{what} requires bins, but the table definition has none for {name}. Use avg({name})"
-                " instead, or add bins to the policy."
+                f"{what} requires bins, but the table definition has none for {name}. Bins are the value"
+                f" ranges in which sites count rows. Use avg({name}) instead, or add bins to the policy."
             )
         return self._place(Figure("bins", name))
 

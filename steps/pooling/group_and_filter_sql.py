@@ -95,7 +95,8 @@ class _Key:
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
             raise QuestionError(
-                f"Each {what} must reference exactly one key, but this one references {names}. {instead}"
+                f"Each {what} must reference exactly one key, but this one references {names}. Keys are the"
+                f" columns that the table definition allows you to group by. {instead}"
             )
         self._column, self._sql = columns[0], quoted(columns[0].name)
 

@@ -283,7 +283,8 @@ class SiteRunner(Runner):
             return data.table.columns
         if (version := actuation_beside(Path(data.form.file))) is not None:
             raise ConfigError(
-                f"{data.form.file} is now a recorded version of {version.asset}. Offer it again."
+                f"{data.form.file} is now a recorded version of {version.asset}, but it was offered for"
+                " pooled queries as a plain file. Offer it again."
             )
         known = (loaded.columns for loaded in self._loaded.values() if loaded.stamp == data.stamp)
         return next(known, None) or list(self._read_file(data).column_names)

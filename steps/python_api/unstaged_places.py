@@ -98,8 +98,8 @@ class WithCaller(Unstaged):
     def parsed(self, version: StoredVersion[Any]) -> object:
         if is_batch_frame(version.content):
             raise ConfigError(
-                "The asset's rows are in Spark and are not collected. Read it with read(name,"
-                " pyspark.sql.DataFrame)."
+                "The asset's rows are in Spark and are not collected into this process's memory. Read it"
+                " with read(name, pyspark.sql.DataFrame)."
             )
         return arrow_table(version.content() if callable(version.content) else version.content)
 
@@ -160,7 +160,8 @@ class WithCaller(Unstaged):
         if content.bound_by == "nothing":
             raise unwritable(
                 "output_not_bound",
-                "The return value of `load` has no stable content hash.",
+                "The return value of `load` has no stable content hash, so Comity cannot record what was"
+                " stored.",
                 asset=held.permitted.asset,
             )
         return as_applied(content)

@@ -162,7 +162,8 @@ def columns_computed(value: Any) -> Iterator[Column]:
         if rows and is_relation(value) and _is_used_up(value):
             raise unwritable(
                 "not_a_table",
-                "The relation can be read only once. Return its rows as an Arrow table instead.",
+                "The relation can be read only once, but Comity needs to read it again after inspecting it."
+                " Return its rows as an Arrow table instead.",
             )
     elif is_table(value) and kind_of_class(value.__class__) is None and not is_spark(value.__class__):
         yield from columns_in_memory(pa.table(value))

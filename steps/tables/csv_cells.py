@@ -93,7 +93,7 @@ def column_names(data: bytes) -> list[str]:
     except csv.Error as exc:
         raise ValueError("a column name is too long") from exc
     if names is None:
-        raise ValueError("missing header")
+        raise ValueError("missing header row in the CSV file")
     # A byte that is no letter cannot be encoded.
     "".join(names).encode()
     return [name or f"Unnamed: {position}" for position, name in enumerate(names)]

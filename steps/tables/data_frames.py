@@ -240,7 +240,7 @@ def _require_kept(column: Any, kind: Any) -> None:
         if not column.cast(kind).cast(column.type).equals(column):
             raise pa.ArrowInvalid("rounded")
     elif pa.types.is_string(column.type) and pa.types.is_binary(kind):
-        raise pa.ArrowInvalid("not text")
+        raise pa.ArrowInvalid("merging the column types would convert text to bytes")
 
 
 def _polars_frame(table: Table) -> Any:

@@ -74,15 +74,17 @@ class CsvSettings:
 
     def __post_init__(self) -> None:
         if len(self.separator) > 1 or self.separator in ('"', "\r", "\n", "\0"):
-            raise ConfigError('separator must be a single character, such as ";".')
+            raise ConfigError('Invalid CSV setting: separator must be a single character, such as ";".')
         if self.decimal not in ("", ",", "."):
-            raise ConfigError('decimal must be "," or ".".')
+            raise ConfigError('Invalid CSV setting: decimal must be "," or ".".')
         if self.header < 0:
-            raise ConfigError("header must be a line number, starting at 1.")
+            raise ConfigError("Invalid CSV setting: header must be a line number, starting at 1.")
         try:
             "".encode(self.encoding or "utf-8")
         except (LookupError, ValueError) as exc:
-            raise ConfigError('encoding must be the name of a text encoding, such as "cp1252".') from exc
+            raise ConfigError(
+                'Invalid CSV setting: encoding must be the name of a text encoding, such as "cp1252".'
+            ) from exc
 
 
 class UnhashableError(ComityError):

@@ -182,7 +182,7 @@ def _encode_part(part: Any) -> _Label:
         return _encode_part(cast("Any", part).item())
     if isinstance(part, str | int):
         return part
-    raise TypeError("unsupported label")
+    raise TypeError("unsupported label type in the DataFrame")
 
 
 def _decode_label(parts: list[_Label]) -> object:
@@ -205,7 +205,7 @@ def _decode_part(part: _Label) -> object:
         case ["float", str(text)]:
             decoded = float(text)
         case list():
-            raise TypeError("unsupported label")
+            raise TypeError("unsupported label type in the DataFrame")
         case _:
             pass
     return decoded

@@ -105,7 +105,7 @@ def seen_in(value: Any) -> SeenTable | None:
     @cache
     def whole() -> Any:
         if is_spark(value.__class__):
-            raise TypeError("Spark rows are never collected")
+            raise TypeError("cannot load the whole table into memory, because Spark rows are never collected")
         if isinstance(value, pd.DataFrame):
             levels = [name for name in value.index.names if name is not None and name not in value.columns]
             return (value.reset_index(levels) if levels else value).rename(columns=str)

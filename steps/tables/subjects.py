@@ -40,7 +40,8 @@ def subjects_in(
         if len(texts) > SUBJECTS_MAX:
             raise unwritable(
                 NOT_INDEXED,
-                f"{prefix} contains more than {SUBJECTS_MAX} distinct subjects. Partition the asset.",
+                f"{prefix} contains more than {SUBJECTS_MAX} distinct subjects (person IDs). Partition the"
+                " asset.",
             )
     if rows and not texts:
         raise unwritable(NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit.")

@@ -35,11 +35,20 @@ def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDr
     groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
     outputs = {group.asset for group in groups}
     if not all(may_begin(*linked, form.run) for linked in first):
-        raise Refused("permit_of_another_run", "The intent in `follows` was not requested by this run.")
+        raise Refused(
+            "permit_of_another_run",
+            "The earlier intent that this request refers to in `follows` was not requested by this run.",
+        )
     if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
-        raise Refused("form_invalid", "The intent in `follows` has different outputs.", 422)
+        raise Refused(
+            "form_invalid",
+            "The earlier intent that this request refers to in `follows` has different outputs.",
+            422,
+        )
     if not dict(first).keys() >= {part.core for part in parts}:
-        raise _rerun_refusal("The step is now governed by an additional coalition.")
+        raise _rerun_refusal(
+            "The step is now governed by an additional coalition, which did not vote on its original intent."
+        )
     read = {slot for linked in first for slots in crossed_by(*linked).values() for slot in slots}
     read |= {
         (core.identity.member, group.asset, item.partition, item.generation)

@@ -294,7 +294,10 @@ def _run_reference(core: CoalitionCore, form: StepForm) -> RunReference:
     """The run as an intent names it. Refuses a run whose id does not show that it continues `form.continues`."""
     if form.continues and not continues(form.run, form.continues):
         raise Refused(
-            "form_invalid", f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}.", 422
+            "form_invalid",
+            f"Run {form.run[:64]} is not a continuation of run {form.continues[:64]}. The request says that"
+            " it replaces that run, but its ID was not derived from that run's ID.",
+            422,
         )
     step, job = form.step, form.job
     if _has_outside_readers(core):

@@ -174,9 +174,9 @@ def ways_that_serve(core: CoalitionCore, form: StepForm, defaults: Defaults) -> 
             f"This step does not support any execution mode allowed for the purpose {purpose}. Allowed"
             f" modes: {served}.",
             409,
-            "Use a purpose that allows `staged`, or give the outputs an IO manager that can isolate"
-            " results. A step with an external effect supports only `staged`, and only table outputs can be"
-            " sampled.",
+            "Use a purpose that allows `staged` (the normal execution mode), or give the outputs an IO"
+            " manager that can isolate results. A step with an external effect supports only `staged`, and"
+            " only table outputs can be sampled.",
         )
     return ways
 

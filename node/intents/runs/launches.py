@@ -113,9 +113,16 @@ def basis_of(core: CoalitionCore, written: Draft) -> bytes:
 def require_bounds(form: LaunchForm) -> None:
     """Refuse (`form_invalid`) a launch with too many steps, outputs or inputs."""
     if len(form.steps) > LAUNCHED_STEPS_MAX:
-        raise Refused("form_invalid", f"`steps` can have at most {LAUNCHED_STEPS_MAX} entries.", 422)
+        raise Refused(
+            "form_invalid", f"The request field `steps` can have at most {LAUNCHED_STEPS_MAX} entries.", 422
+        )
     if len(form.later) > LAUNCHED_LATER_MAX:
-        raise Refused("form_invalid", f"`later` can have at most {LAUNCHED_LATER_MAX} entries.", 422)
+        raise Refused(
+            "form_invalid",
+            f"The request field `later` can have at most {LAUNCHED_LATER_MAX} entries. It lists the steps"
+            " that read outputs of the same run.",
+            422,
+        )
     for unit in (*form.steps, *form.later):
         if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
             raise Refused(

@@ -91,7 +91,9 @@ def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) 
         Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused("form_invalid", f"`also` can have at most {STARTED_TOGETHER_MAX} versions.", 422)
+        raise Refused(
+            "form_invalid", f"The request field `also` can have at most {STARTED_TOGETHER_MAX} versions.", 422
+        )
     requested = (form, *form.also)
     for output in requested:
         _require_seal_of_start(output)
@@ -123,7 +125,10 @@ def _require_seal_of_start(form: ActuationForm) -> None:
     """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
     if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
         raise Refused(
-            "form_invalid", "`seal` does not match the seal that was issued when the step started.", 422
+            "form_invalid",
+            "The request field `seal` does not match the seal that was issued when the step started. The"
+            " seal identifies the version's encryption key.",
+            422,
         )
 
 
@@ -153,7 +158,8 @@ def _require_salt(
         raise Refused(
             "salt_needed",
             f"{asset} is sealed or covered by each_version, but its digest is not salted, so other members"
-            " could use the digest to confirm a guess about its content.",
+            " could use the digest to confirm a guess about its content. (The each_version policy setting"
+            " requires approval of every exported version.)",
             hint=(
                 "Make sure that the step returns a table, upgrade Comity in the step's environment, and run"
                 " the step again."
@@ -171,7 +177,12 @@ def _twin_starts(
     """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
     first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
     if first_start is None:
-        raise Refused("start_unknown", "This intent has no start record with that ID.", 404)
+        raise Refused(
+            "start_unknown",
+            "This intent has no start record with that ID. The node creates a start record when a step"
+            " begins work on an output.",
+            404,
+        )
     starts = only(Start, reversed(work_on(core, intent)))
     wanted = (first_start.body.asset, first_start.body.run.run)
     return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
@@ -451,13 +462,28 @@ def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
     asset = asset_id(core, form.asset)
     started = core.holdings.get(id_in_form(form.start, "start"), Start)
     if started is None or started.body.intent != intent_id:
-        raise Refused("start_unknown", "This intent has no start record with that ID.", 404)
+        raise Refused(
+            "start_unknown",
+            "This intent has no start record with that ID. The node creates a start record when a step"
+            " begins work on an output.",
+            404,
+        )
     permit = core.holdings.get(started.body.permit, Permit)
     intent = core.holdings.get(intent_id, Intent)
     if permit is None or intent is None or started.body.asset != asset:
-        raise Refused("start_unknown", "The start record is for a different asset.", 409)
+        raise Refused(
+            "start_unknown",
+            "The start record is for a different asset. A step can record only the output that it told the"
+            " node it was starting.",
+            409,
+        )
     if not started.body.covers(form.partition):
-        raise Refused("start_unknown", "The start record is for a different partition.", 409)
+        raise Refused(
+            "start_unknown",
+            "The start record is for a different partition. A step can record only the partitions that it"
+            " told the node it was starting.",
+            409,
+        )
     return _Work(asset, started, permit, intent)
 
 

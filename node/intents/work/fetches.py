@@ -61,7 +61,9 @@ def give(
     if first_size is None:
         raise _gone(core, first, member)
     if request.offset > first_size:
-        raise Refused("fetch_refused", "The offset is past the end of the file.")
+        raise Refused(
+            "fetch_refused", "The offset is past the end of the file that the download request refers to."
+        )
     _record(cleared)
     return FileRange(tuple(sizes)), [files.path_of(version.body) for version in versions]
 
@@ -154,9 +156,11 @@ def file_request(core: CoalitionCore, form: RangeForm) -> FileRequest:
         Refused: as `clear_or_renew`; `form_invalid`, `not_found`.
     """
     if not 1 <= len(form.versions) <= KEYS_MAX:
-        raise Refused("form_invalid", f"`versions` must have between 1 and {KEYS_MAX} entries.", 422)
+        raise Refused(
+            "form_invalid", f"The request field `versions` must have between 1 and {KEYS_MAX} entries.", 422
+        )
     if not 0 <= form.offset <= INT_MAX:
-        raise Refused("form_invalid", "`offset` is out of range.", 422)
+        raise Refused("form_invalid", "The request field `offset` is out of range.", 422)
     ids = tuple(id_in_form(version, "versions") for version in form.versions)
     permits = _permits(core, id_in_form(form.intent, "intent"))
     if not form.offset:

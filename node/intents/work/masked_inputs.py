@@ -227,8 +227,8 @@ class StepValues:
             raise Refused(
                 "table_unusable",
                 f"{name} cannot be queried because an agent chose values in {probed} that were then"
-                " pseudonymized or looked up in a list. Querying it could reveal who a pseudonym belongs to"
-                " or who is on the list.",
+                " pseudonymized or looked up in a list. Because the agent knows those values, querying the"
+                " table could reveal who a pseudonym belongs to or who is on the list.",
                 409,
                 "Query its upstream tables instead.",
             )

@@ -122,7 +122,10 @@ def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
     version = held_version(core, version_id)
     if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
         raise Refused(
-            "form_invalid", "`actuation` must be an out-of-date version written by your organization.", 422
+            "form_invalid",
+            "Cannot record the deletion. The request field `actuation` must be an out-of-date version"
+            " written by your organization.",
+            422,
         )
     signed: list[str] = []
     records_max = DELETIONS_MAX if form.files else 1

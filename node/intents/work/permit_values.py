@@ -180,14 +180,26 @@ def _listed_values(
             "A list must be an unpartitioned, governed asset that your organization materializes in a"
             " separate step."
         )
-        raise Refused("list_unusable", f"The step does not read any version of the list {name}.", 409, hint)
+        raise Refused(
+            "list_unusable",
+            f"The step does not read any version of the list {name}, which its permit requires for filtering"
+            " rows.",
+            409,
+            hint,
+        )
     hint = (
         'Add metadata={"comity/subject": "COLUMN"} or subject=... to the asset, and materialize'
         f" {name} again."
     )
     coalition, version = list_version
     if (index := version.body.subjects) is None:
-        raise Refused("list_unusable", f"The list {name} has no data subject index.", 409, hint)
+        raise Refused(
+            "list_unusable",
+            f"The list {name} has no data subject index. Comity needs this index of the list's person IDs to"
+            " filter rows.",
+            409,
+            hint,
+        )
     try:
         listed = subject_indexes.listed(home, index, in_any_spelling=in_any_spelling)
     except ConfigError as exc:

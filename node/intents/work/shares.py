@@ -182,7 +182,12 @@ def start_of(core: CoalitionCore, start_id: bytes) -> tuple[CoalitionCore, Verif
     core = core.coalitions.holder(start_id, core)
     start = core.holdings.get(start_id, Start)
     if start is None or start.member != core.identity.member:
-        raise Refused("start_unknown", "Start record not found.", 404)
+        raise Refused(
+            "start_unknown",
+            "Start record not found. The node has no record that your organization's step began work on"
+            " this output.",
+            404,
+        )
     return core, start
 
 
@@ -200,10 +205,20 @@ def upload_under(core: CoalitionCore, start: VerifiedRecord[Start], partition: s
         core.holdings.get(start.body.intent, Intent),
     )
     if permit is None or intent is None:
-        raise Refused("start_unknown", "The start record has no permit.", 409)
+        raise Refused(
+            "start_unknown",
+            "The start record has no permit. The node cannot find the permit or intent under which the step"
+            " began work on this output.",
+            409,
+        )
     permitted = next(permitted_items(intent.body, permit.body, asset, partition), None)
     if permitted is None or not start.body.covers(partition):
-        raise Refused("start_unknown", "The start record is for a different partition.", 409)
+        raise Refused(
+            "start_unknown",
+            "The start record is for a different partition. A step can upload only the partitions that it"
+            " told the node it was starting.",
+            409,
+        )
     generation = permitted.item.generation
     if newest_generation(core, asset, partition) >= generation:
         raise Refused("slot_taken", "Another run has already materialized this version.")

@@ -29,7 +29,10 @@ def admit_sidecar(core: CoalitionCore, text: str) -> bytes | None:
     try:
         sidecar = decode_sidecar(base64.b64decode(text, validate=True))
     except ValueError as exc:
-        raise DecodeError("the sidecar is not valid base64") from exc
+        raise DecodeError(
+            "the sidecar is not valid base64 (a sidecar is the file of signed records stored next to a data"
+            " file)"
+        ) from exc
     records = [decode_record(data) for data in sidecar.records]
     coalition_id = records[0].header.coalition if records else None
     coalition = next(

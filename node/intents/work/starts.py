@@ -134,7 +134,11 @@ def _check_request(
 ) -> tuple[_Beginning, list[_Ready]]:
     """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
     if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused("form_invalid", f"`also` can have at most {STARTED_TOGETHER_MAX} partitions.", 422)
+        raise Refused(
+            "form_invalid",
+            f"The request field `also` can have at most {STARTED_TOGETHER_MAX} partitions.",
+            422,
+        )
     beginning = _check_permit(core, form, since)
     ready = [_check_partition(core, form, beginning, form.partition)]
     with contextlib.suppress(Refused):
@@ -184,7 +188,7 @@ def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _B
         raise Refused(
             "permit_of_another_run",
             f"The permit was issued for run {intent.body.run.run}, and run {run.run} has not requested the"
-            " same work.",
+            " same work, so it cannot use this permit.",
             hint="Submit the step first. The run is then assigned either this intent or a new one.",
         )
     if begun_by_others(records, permit.id, {run.run, *form.resumes}):

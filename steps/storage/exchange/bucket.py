@@ -181,8 +181,8 @@ class BucketExchange:
             digest = digest_in(beside)
             if digest is None:
                 raise FileError(
-                    f"Cannot read the sidecar file for {where}. Ask the partner to materialize the asset"
-                    " again."
+                    f"Cannot read the sidecar file for {where}, which contains the version's signed records."
+                    " Ask the partner to materialize the asset again."
                 )
             with self._translated(f"Cannot read {where}"), contextlib.suppress(FileNotFoundError):
                 files, root = self._opened()

@@ -150,7 +150,8 @@ class StagedFile:
         if self.ciphertext is None and self.prepared.data.startswith(MAGIC):
             raise unwritable(
                 "not_a_table",
-                "The output is itself a sealed file, which readers would mistake for a different version.",
+                "The output is itself a sealed file, which readers would mistake for a different version. A"
+                " step cannot store one of Comity's encrypted files as an unencrypted output.",
             )
 
 
