@@ -24,9 +24,9 @@ pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs" / "audit-mode.md"
 ADVICE = {
-    "comity audit-mode end patients": ("partner_export", "keep running it together with patients"),
+    "comity audit-mode end patients": ("partner_export", "Keep running it together with patients"),
     "comity adopt patients --file definitions.py": (
-        "enforce it if this outcome is what you want; otherwise, change the rule personal-stays",
+        "Enforce it if this outcome is what you want; otherwise, change the rule personal-stays",
         "first allow NULL in the columns with the class personal",
         "comity audit-mode end partner_export",
     ),

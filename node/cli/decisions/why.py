@@ -96,9 +96,9 @@ def why(
         str,
         argument(
             "WHAT",
-            "A run ID, an asset (optionally followed by .COLUMN or @PARTITION), or the ID of an intent,"
-            " decision, vote, start record, or materialization record. You can shorten a record ID to its"
-            " first 6 characters.",
+            "What to explain: a run ID, an asset name (optionally followed by .COLUMN or @PARTITION), or"
+            " the ID of a signed record, such as an intent, decision, vote, step start, or materialization."
+            " You can shorten a record ID to its first 6 characters.",
         ),
     ] = "",
     column: Annotated[
@@ -111,12 +111,16 @@ def why(
         str | None,
         option(
             "ID",
-            "List the automated decisions made about this person instead. With this option, WHAT is"
-            " optional and must be an asset.",
+            "List the asset versions that contain an automated decision about the person with this ID. To"
+            " search only one asset, also pass its name as WHAT.",
         ),
     ] = None,
     full: Annotated[
-        bool, flag("--full", "Include details: record IDs, trust tiers, start records, and older requests.")
+        bool,
+        flag(
+            "--full",
+            "Also show record IDs, trust tiers, the records of when steps started, and older requests.",
+        ),
     ] = False,
 ) -> None:
     """Explain what happened to an asset, column, run, or intent, and why.
@@ -125,12 +129,13 @@ def why(
     who made the request, how each member voted, and what is missing. Each cause is listed with its code, its
     meaning, who can fix it, and the command to run.
 
-    For an asset, the command explains the latest request and the current version. It also shows the most
-    recent failures that your code location has reported since the node started. For a run, it explains the
-    intent of each step.
+    For an asset, the command explains the latest request to write it and its current version. The command
+    also shows the most recent step failures that your pipeline has reported since the node started. For a
+    run, it explains what happened to each step's intent.
 
-    With [bold]--subject[/bold], the command searches assets that specify a subject column in their
-    comity/subject metadata. It exits with status 1 if a subject index is missing or has been modified.
+    With --subject, the command lists the asset versions that contain an automated decision about one person.
+    It searches only assets whose `comity/subject` metadata specifies the column that identifies people. The
+    command exits with status 1 if the node's index of these people is missing or has been modified.
     """
     if max(len(what), len(column)) > NAME_BYTES_MAX:
         raise ConfigError(f"Names must be between 1 and {NAME_BYTES_MAX} bytes long.")

@@ -252,4 +252,4 @@ def _because(opening: str, reasons: Iterable[str]) -> str:
         more = " Other reasons also apply." if len(unique) > REASONS_MAX else ""
         return f"{opening}: {'; '.join(clauses)}.{more}"
     text = f"{opening}: {unique[0]}" if any(unique) else opening
-    return text if text.endswith((".", "]")) else f"{text}."
+    return text if text.endswith(".") or _FULL_STOP.search(text) else f"{text}."

@@ -41,8 +41,8 @@ PatternsArgument = Annotated[
     list[str],
     argument(
         "PATTERN...",
-        "Asset names or patterns, such as `released`, 'reports/*' (one level), 'reports/**' (all levels),"
-        " or '*/**' (all assets).",
+        "Asset names or patterns, such as `partner_export`, 'reports/*' (one level), 'reports/**' (all"
+        " levels), or '*/**' (all assets).",
     ),
 ]
 
@@ -62,8 +62,9 @@ def start(at: CommonOptions, patterns: PatternsArgument) -> None:
 def end(at: CommonOptions, patterns: PatternsArgument) -> None:
     """Take assets out of audit mode, so that the policy is enforced from their next step onward.
 
-    Work from upstream to downstream: end audit mode for an asset's inputs and materialize them first. An
-    enforced step cannot read a governed input that has no lineage.
+    Work from upstream to downstream. Data written in audit mode has no lineage, and an enforced step cannot
+    read a governed input without lineage. Before you end audit mode for an asset, end it for the asset's
+    inputs and materialize those inputs again.
     """
     _switch_audit_mode(at, patterns, begins=False)
 
@@ -256,7 +257,8 @@ def _say_next(out: Console, entries: Sequence[ObservationEntry]) -> None:
         by_action[_split_advice(entry)[0]].append(entry)
     for alike in by_action.values():
         sentences = dict.fromkeys(sentence for entry in alike for sentence in _split_advice(entry))
-        out.print(f"    Next step: {visible_word('. '.join(sentences))}.")
+        advice = ". ".join(sentences)
+        out.print(f"    Next step: {visible_word(advice[:1].upper() + advice[1:])}.")
         for line in _merged_commands([entry["command"] for entry in alike if entry["command"]]):
             out.print(f"      {line}")
 

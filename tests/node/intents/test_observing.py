@@ -169,7 +169,7 @@ async def test_assets_with_the_same_advice_share_it(autojump_clock: trio.testing
     assert pooled.startswith(f"{NORTH}/pooled\n  defer")
     assert sources.startswith(f"{NORTH}/plain/a, {NORTH}/plain/b\n")
     assert sources.endswith(
-        "Next step: enforce it, since no rule blocks it.\n      comity audit-mode end plain/a plain/b"
+        "Next step: Enforce it, since no rule blocks it.\n      comity audit-mode end plain/a plain/b"
     )
     assert models_said.startswith(f"{NORTH}/plain/raw, {NORTH}/plain/sums\n")
     assert seed.startswith(f"{NORTH}/plain/seed\n")

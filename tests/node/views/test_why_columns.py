@@ -46,8 +46,8 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
         await make(house, await submit(house, step("export", "patients", purpose="care")), b"export")
         assert (await why(house, "export.Name")).startswith(
             "The permit for clinic-north.example/export drops the column Name: a rule does not allow these"
-            " columns in this asset [personal-stays] Comity did not observe the columns of this version. The"
-            " column has the class personal, inherited from column name of clinic-north.example/patients."
+            " columns in this asset [personal-stays]. Comity did not observe the columns of this version."
+            " The column has the class personal, inherited from column name of clinic-north.example/patients."
         )
         assert "does not forbid it. Comity did not observe the columns" in await why(house, "export.days")
         assert "The column Days of clinic-north.example/patients was kept." in await why(
