@@ -31,7 +31,12 @@ NameArgument = Annotated[
 ]
 KeyOption = Annotated[
     Path | None,
-    option("FILE", "Sign with the delegator's private key instead of the organization key.", "--key"),
+    option(
+        "FILE",
+        "Private key of the person or agent who delegated authority to this agent. The command signs with"
+        " this key instead of the organization key.",
+        "--key",
+    ),
 ]
 Several = list[str] | None
 WaitOption = Annotated[
@@ -207,9 +212,9 @@ def suspend(
 ) -> None:
     """Suspend an agent in all coalitions and report which members have acknowledged the suspension.
 
-    The agent's own node immediately rejects its requests and discards the results of any work in progress.
-    Other members do the same as soon as they receive the suspension. Any agents it has delegated to are also
-    suspended.
+    The node that the agent connects to immediately rejects the agent's requests and discards the results of
+    its work in progress. Other members do the same as soon as they receive the suspension. If the agent has
+    delegated its authority to other agents, they are also suspended.
     """
     from comity.node.signing.hand import now
 
@@ -256,7 +261,9 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
         purpose: Annotated[
             Several, option("NAME", "Only allow the agent to work for this purpose. Can be repeated.")
         ] = None,
-        days: Annotated[int, number(0, 3_650, "Maximum number of days until the delegation expires.")] = 0,
+        days: Annotated[
+            int, number(0, 3_650, "Maximum number of days until the agent's new credential expires.")
+        ] = 0,
         requests_per_day: RequestsOption = 0,
         rows_per_answer: RowsOption = 0,
         wait: WaitOption = 10,
@@ -279,17 +286,18 @@ def _add_reissuing_command(verb: str, text: str, *examples: str) -> None:
 
 _add_reissuing_command(
     "resume",
-    "Resume a suspended agent in all coalitions, optionally with reduced permissions.\n\nThe agent is"
-    " issued a new credential from the same delegator, which `comity mcp` picks up automatically. It keeps"
-    " its previous permissions unless you restrict them with the options below.",
+    "Resume a suspended agent in all coalitions, optionally with reduced permissions.\n\nThe agent receives"
+    " a new credential from whoever granted its previous one, and `comity mcp` picks up the new credential"
+    " automatically. The agent keeps its previous permissions unless you restrict them with options such as"
+    " --read or --asset.",
     "comity agent resume agent/a1 --key me.pem",
     "comity agent resume a1 --key me.pem --read-only",
 )
 _add_reissuing_command(
     "narrow",
     "Reduce an agent's permissions in all coalitions and report which members have acknowledged the"
-    " change.\n\nThe agent's current credential is suspended and replaced by a more restrictive one from"
-    " the same delegator. The results of any work in progress are discarded.",
+    " change.\n\nThe agent's current credential is suspended, and whoever granted it issues a more"
+    " restrictive replacement. The results of any work in progress are discarded.",
     "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
     "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --max-rows 20",
 )

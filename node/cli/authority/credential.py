@@ -49,12 +49,19 @@ UnderOption = Annotated[
     str,
     option(
         "CREDENTIAL",
-        "The delegator's credential, as a file path or the ID of a credential stored on the node.",
+        "The credential that authority is delegated from, if you are issuing or revoking a delegated"
+        " credential. Pass a file path, or the ID of a credential stored on the node.",
         "--under",
     ),
 ]
 HolderKeyOption = Annotated[
-    Path | None, option("FILE", "The delegator's private key. Use together with --under.", "--key")
+    Path | None,
+    option(
+        "FILE",
+        "Private key of the person or agent who is delegating authority, or revoking a delegation. Requires"
+        " --under.",
+        "--key",
+    ),
 ]
 
 
@@ -77,7 +84,7 @@ ClassesOption = Annotated[
     ),
 ]
 PublicOption = Annotated[
-    Path | None, option("FILE", "The subject's public key file, created by `comity key new`.")
+    Path | None, option("FILE", "The holder's public key file, created by `comity key new`.")
 ]
 ActionsOption = Annotated[
     list[Action] | None,
@@ -87,9 +94,9 @@ AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "Assets that the credential covers, such as `released`, `drafts/**`, or `*/pooled`. Defaults to all"
-        " of your organization's assets. With --action approve, the holder can approve intents for these"
-        " assets. To include partners' assets, prefix the pattern with the partner's domain or `*`. Can be"
+        "Assets that the credential's holder may act on, such as `partner_export` or `drafts/**`. Defaults"
+        " to all of your organization's assets. To include a partner's assets, for example in an approver's"
+        " credential, prefix the pattern with the partner's domain or with `*`, as in `*/report`. Can be"
         " repeated.",
     ),
 ]
@@ -122,8 +129,8 @@ ReadsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "Assets that an agent can query through `comity mcp`. With this option, the agent can materialize"
-        " only the assets specified with --asset. Can be repeated.",
+        "Assets that an agent can query through `comity mcp`. If you use this option, the agent can write"
+        " only the assets that you explicitly list with --asset. Can be repeated.",
     ),
 ]
 RequestsOption = Annotated[
@@ -131,7 +138,8 @@ RequestsOption = Annotated[
     number(
         0,
         1_000_000_000,
-        "Maximum number of queries per day through `comity mcp`, including queries by the agent's delegates.",
+        "Maximum number of queries per day through `comity mcp`, including queries by anyone the agent has"
+        " delegated to.",
     ),
 ]
 RowsOption = Annotated[
@@ -145,7 +153,7 @@ RowsOption = Annotated[
     ),
 ]
 PreviousOption = Annotated[
-    str, option("CREDENTIAL", "An earlier credential for the same subject that the new credential replaces.")
+    str, option("CREDENTIAL", "The holder's earlier credential, which the new credential replaces.")
 ]
 NodeKeyOption = Annotated[
     bool,
@@ -160,6 +168,21 @@ RevokedArgument = Annotated[
 ReasonOption = Annotated[
     str, option("CODE", "A reason code consisting of lowercase letters, digits, and underscores.")
 ]
+DelegationsOption = Annotated[
+    int,
+    number(
+        0,
+        7,
+        "Maximum length of the delegation chain below this credential. For example, 1 lets the holder"
+        " delegate to an agent, but does not let that agent delegate further.",
+    ),
+]
+SubjectOption = Annotated[
+    str,
+    option(
+        "NAME", "Name of the credential's holder, such as operator/7f3a. Do not use a person's real name."
+    ),
+]
 
 
 @command(
@@ -173,10 +196,10 @@ ReasonOption = Annotated[
 )
 def issue(
     at: SigningOptions,
-    subject: Annotated[
-        str, option("NAME", "The subject's name, such as operator/7f3a. Do not use a person's real name.")
+    subject: SubjectOption,
+    kind: Annotated[
+        Literal["person", "agent", "automation"], typer.Option(help="The type of credential holder.")
     ],
-    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="The type of subject.")],
     authority_class: ClassesOption,
     public: PublicOption = None,
     node_key: NodeKeyOption = False,
@@ -188,9 +211,7 @@ def issue(
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
     days: LifeOption = None,
-    delegations: Annotated[
-        int, number(0, 7, "Number of additional levels of delegation to allow below this credential.")
-    ] = 0,
+    delegations: DelegationsOption = 0,
     previous: PreviousOption = "",
     under: UnderOption = "",
     key: HolderKeyOption = None,
@@ -202,12 +223,14 @@ def issue(
 ) -> None:
     """Issue a credential signed with the organization key, or delegate an existing credential.
 
-    To delegate, pass the delegator's credential with --under and their private key with --key. A delegated
-    credential cannot exceed the delegator's classes, actions, assets, purposes, environments, or validity
-    period.
+    A credential holder can delegate part of their authority, for example to an agent. To do so, pass the
+    holder's credential with --under and their private key with --key. The new credential cannot grant any
+    authority class, action, asset, purpose, or environment that the original does not, and cannot outlast the
+    original.
 
-    The credential is published through the local node unless you write it to a file with --out. Classes,
-    purposes, and assets that have not been published have no effect and produce a warning.
+    The credential is published through the local node unless you write it to a file with --out. If you
+    specify an authority class, purpose, or asset that the published taxonomy and policies don't cover, the
+    command prints a warning, and that value has no effect.
     """
     from comity.node.signing.credentials import CredentialOptions, sign_credential, wider_than_before
 
@@ -287,12 +310,22 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
     "comity credential list",
     "comity credential list --member clinic-south.example",
     in_each=True,
+    option_help={
+        "asset": "Only show credentials that cover assets matching this pattern.",
+        "data_class": "Only show credentials with this authority class.",
+        "outcome": (
+            "Only show credentials with this status: `active`, `not yet valid`, `expired`, `revoked`,"
+            " `suspended`, `replaced`, or `void`."
+        ),
+        "person": "Only show credentials held by this person or agent, such as operator/me.",
+    },
 )
 def list_credentials(at: ListOptions) -> None:
     """List the credentials stored on the local node, with their subjects, permissions, and status.
 
-    A credential is `replaced` if a newer one has been issued as its successor, but it remains usable until it
-    expires or is revoked. A credential is `void` if the organization has removed the key that signed it.
+    The status `replaced` means that a newer credential has been issued as a replacement. A replaced
+    credential remains usable until it expires or is revoked. The status `void` means that the organization
+    has removed the key that signed the credential.
     """
     states_by_label = {label: state for state, label in _STATE_LABELS.items()}
     show_listed(
@@ -346,12 +379,13 @@ def revoke(
     Once a member receives the revocation, it stops accepting the credential and refuses any work that was
     permitted under the credential but has not started. Completed work remains valid.
 
-    The revocation becomes effective when a quorum has acknowledged it. From then on, no new work is permitted
-    under the credential, even by members that have not received the revocation. Ten minutes later, previously
-    permitted work can no longer start.
+    The revocation becomes effective for the whole coalition when a quorum has acknowledged it. From then on,
+    no new permit can be issued under the credential, even if some members have not received the revocation.
+    Ten minutes after the revocation becomes effective, steps that already had a permit can no longer start
+    either.
 
-    Renewals of the credential with the same terms are also revoked. The holder's matching credentials in
-    other coalitions are revoked too, unless you pass --coalition.
+    If the credential has been renewed with the same terms, the renewed credentials are also revoked. The
+    holder's matching credentials in other coalitions are revoked too, unless you pass --coalition.
     """
     from comity.node.signing.credentials import awaited_revocation, sign_revocation, standing_before
 
@@ -456,7 +490,19 @@ def _revocation_progress(row: RevocationEntry) -> str:
 
 
 @command(
-    app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
+    app,
+    "revocations",
+    "comity credential revocations",
+    "comity credential revocations --json",
+    in_each=True,
+    option_help={
+        "data_class": "Only show revocations and suspensions of credentials with this authority class.",
+        "outcome": "Only show entries of this kind: `revocation` or `suspension`.",
+        "person": (
+            "Only show revocations and suspensions of credentials held by this person or agent, such as"
+            " operator/me."
+        ),
+    },
 )
 def list_revocations(at: ListOptions) -> None:
     """List revocations and suspensions, and whether they have taken effect.

@@ -43,8 +43,8 @@ WhoseArgument = Annotated[
     str,
     argument(
         "SUBJECT",
-        "The key to replace: `node` for this node's key, a subject as shown by `comity credential list`, or"
-        " the path to a public key file.",
+        "The key to replace. Pass `node` for this node's key. For a person's or agent's key, pass the"
+        " holder's name as shown by `comity credential list`, or the path to the public key file.",
     ),
 ]
 
@@ -94,24 +94,35 @@ def key_new(
 )
 def key_show(
     at: CommonOptions,
-    key: Annotated[str, argument("KEY", "A key file, or a pkcs11: or command: URI.")],
+    key: Annotated[
+        str,
+        argument(
+            "KEY",
+            "A key file, or a URI that starts with `pkcs11:` (hardware token) or `command:` (signing"
+            " program).",
+        ),
+    ],
     remember: Annotated[
         bool,
-        flag("--remember", "Test the URI and save it in the node directory as the location of this key."),
+        flag(
+            "--remember",
+            "Check that the key's `pkcs11:` or `command:` URI works, and save the URI in the node directory"
+            " so that later commands can find the key.",
+        ),
     ] = False,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Show a key's signature suite, public key, and ID.
+    """Show a key's signature algorithm, public key, and ID.
 
     With --json, the output can be saved and used as a public key file.
 
-    An organization key (P-256 or Ed25519) can be stored in a hardware token or a key management service. A
-    pkcs11: URI follows RFC 7512. The PIN is read from the URI's pin-source=FILE attribute, from COMITY_PIN,
-    or from a prompt.
+    An organization key (P-256 or Ed25519) can be stored in a hardware token or a key management service. To
+    use a hardware token, pass a `pkcs11:` URI in the format defined by RFC 7512. The token's PIN is read from
+    the file in the URI's `pin-source` attribute, from COMITY_PIN, or from a prompt.
 
-    A command: URI specifies a program that signs its standard input and prints the signature. The program is
-    run without a shell. Each signing operation times out after 60 seconds, which you can change with
-    COMITY_KEY_TIMEOUT_S.
+    To sign with an external program, pass a URI that starts with `command:`. The program must sign its
+    standard input and print the signature. The program is run without a shell. Each signing operation times
+    out after 60 seconds, which you can change with COMITY_KEY_TIMEOUT_S.
     """
     from comity.node.coalition.next_epoch_drafts import read_keys
     from comity.node.home import remembered_devices
@@ -142,9 +153,9 @@ def renew_keys(
         list[str] | None,
         option(
             "ID",
-            "Re-sign this record with the current organization key, if the key that signed it has been"
-            " removed. Can be repeated. Pass `all` to re-sign all such records, but only if no one else had"
-            " access to the removed key.",
+            "ID of a record to re-sign with the current organization key, because the key that originally"
+            " signed it has been removed. Can be repeated. Pass `all` to re-sign every such record, but"
+            " only if no one else had access to the removed key.",
             "--re-sign",
             "--again",
         ),
@@ -153,16 +164,17 @@ def renew_keys(
 ) -> None:
     """Rotate the node's key, and re-sign records that were signed with a removed organization key.
 
-    The node keeps using its old key until you restart it. Run this command periodically, and after any
-    configuration version (epoch) that removes one of your organization keys.
+    The node keeps using its old key until you restart it. Run this command periodically, and whenever a new
+    configuration version (epoch) removes one of your organization keys from the coalition.
 
-    Records signed with a removed key are listed, but they are re-signed only if you select them with --re-sign,
-    because an attacker may have signed some of them. With --re-sign, the node keeps its current key if that key
-    is still certified.
+    The command lists the records that were signed with a removed organization key. Because an attacker may
+    have signed some of them, it re-signs only the records that you select with --re-sign. When you use
+    --re-sign, the node's own key is not rotated unless its certificate is no longer valid.
 
-    If the node's disk was reverted to an earlier state, rotating the key allows the node to sign again. This
-    is treated as a restore: row filter lists and credentials for people and agents are put on hold until you
-    run `comity node restore --confirm`.
+    A node stops signing if it detects that its disk was reverted to an earlier state. Rotating its key lets
+    it sign again. As after a restore from a backup, the node then pauses the credentials of people and
+    agents, as well as the lists of people that row filters use, until you run `comity node restore
+    --confirm`.
     """
     _renew_node_key(at, days=days, again=again or ())
 

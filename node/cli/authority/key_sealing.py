@@ -25,15 +25,20 @@ app = new_app()
 @command(app, "seal", "comity key seal own", "comity key seal s3://study/exchange")
 def seal(
     place: Annotated[
-        str, argument("LOCATION", "A store's `base` directory, or the location of an exchange.")
+        str,
+        argument(
+            "LOCATION",
+            "Location of the files to encrypt: your IO manager's `base` directory, or the bucket or"
+            " directory that you use as an exchange with partners.",
+        ),
     ],
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Encrypt existing asset versions in place if a policy requires them to be sealed.
 
-    This applies only to your organization's assets, and their records are not changed. It is safe to
-    interrupt the command and run it again. The node must be running. For a bucket, storage credentials are
+    The command encrypts only your organization's assets, and does not change their signed records. It is safe
+    to interrupt the command and run it again. The node must be running. For a bucket, storage credentials are
     read from the environment. Exits with status 1 if any file could not be sealed.
     """
     from comity.node.home.sealing_secrets import sealing_secret
@@ -56,7 +61,12 @@ def seal(
 @command(app, "unseal", "comity key unseal own", "comity key unseal own --backup comity.backup")
 def unseal(
     folder: Annotated[
-        str, argument("DIR", "Your store's `base` directory. Make sure that partners cannot read it.")
+        str,
+        argument(
+            "DIR",
+            "Directory that contains the encrypted files, which is your IO manager's `base` directory. Make"
+            " sure that partners cannot read this directory.",
+        ),
     ],
     backup: Annotated[
         Path | None,
@@ -71,9 +81,9 @@ def unseal(
 ) -> None:
     """Decrypt your organization's sealed files in place, without a running node or a quorum.
 
-    Each file is restored to the Parquet or CSV file described in its record. The decryption itself is not
-    recorded. It is safe to interrupt the command and run it again. Exits with status 1 if any file could not
-    be decrypted.
+    Each encrypted file is replaced by the original Parquet or CSV file. Comity does not create a signed
+    record of the decryption. It is safe to interrupt the command and run it again. Exits with status 1 if any
+    file could not be decrypted.
     """
     from comity.node.home.sealing_secrets import all_secrets
     from comity.node.maintenance.backup import sealing_secrets_in

@@ -22,7 +22,12 @@ app = new_app()
 def share(
     at: CommonOptions,
     purpose: Annotated[
-        str, argument("PURPOSE", "The purpose for which all owners must generate matching pseudonyms.")
+        str,
+        argument(
+            "PURPOSE",
+            "The purpose, such as research, that the key is for. Owners who share the key generate matching"
+            " pseudonyms for this purpose.",
+        ),
     ],
     out: Annotated[
         Path,
@@ -39,8 +44,8 @@ def share(
 ) -> None:
     """Export a pseudonymization key to share with other owners, for one purpose in one coalition.
 
-    The key is created the first time you run this command. To use it in a rule, write `pseudonym(columns=...,
-    key=shared)`.
+    The shared key is created the first time you run this command. To pseudonymize columns with this key in a
+    policy rule, use `pseudonym(columns=..., key=shared)`.
 
     Anyone who has the key can test whether a pseudonym belongs to a given person. Send it to the other owners
     over a private channel, and never give it to the recipients of the tables.

@@ -26,9 +26,12 @@ def mcp(
 ) -> None:
     """Run a Model Context Protocol (MCP) server over stdio that lets an agent query governed data.
 
-    The agent's MCP client starts this command. Connection settings for the node are read from the `.env` file
-    next to the key (agent.env for agent.pem), which you create with `comity worker issue --agent`. If that
-    file does not exist, the command uses the worker environment variables or, if those are not set, the node
+    The agent's MCP client starts this command. The command reads the node's connection settings from an env
+    file next to the key file. For example, if the key is agent.pem, it reads agent.env. Create this file with
+    `comity worker issue --agent`.
+
+    If there is no env file next to the key, the command connects to the node by using the COMITY_NODE,
+    COMITY_TOKEN, and COMITY_CA environment variables. If those are not set either, it uses the node
     directory.
     """
     from comity.node.client import NodeClient, worker_access

@@ -73,13 +73,15 @@ def approve(
     """Approve or decline an intent with your own key.
 
     An intent is a step's request to run. The command fetches the intent from the local node and displays it,
-    and your signature covers exactly what is displayed. The node then sends your response to the intent's
-    author. You cannot approve your own intents or those of anyone you have delegated to: such approvals are
-    ignored.
+    and your signature covers exactly what is displayed. The node then sends your response to the member that
+    submitted the intent. Your approval is ignored if you made the request yourself, or if the requester is
+    using a credential that you delegated.
 
-    Declining does not refuse the intent. The requester sees your reason, and someone else can still approve
-    it. If you withdraw an approval, past decisions remain valid, but no new work can start under a permit
-    that required the approval.
+    Declining is not a veto. The requester sees your reason, but another approver can still approve the
+    intent.
+
+    If you withdraw an approval, past decisions remain valid, but no new work can start under a permit that
+    depended on that approval.
     """
     from comity.node.signing.asking import approval_notes, shown_intent
 

@@ -19,14 +19,18 @@ app = new_app()
 def cause(
     code: Annotated[
         str | None,
-        argument("CODE", "A cause, requirement, decline, or error code. If omitted, all codes are listed."),
+        argument(
+            "CODE",
+            "The code to explain, such as owner_silent. It can come from a decision, an unmet requirement,"
+            " a declined vote request, or an error. If omitted, all codes are listed.",
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Explain what a reason code means, who can fix the problem, and how.
 
-    This command works offline and does not need a node. Policies can also define codes in their own rules.
-    For those codes, ask the policy's author or run `comity coalition show --full`.
+    This command works offline and does not need a node. It explains only Comity's built-in codes. For a
+    custom code that a policy rule defines, ask the policy's author or run `comity coalition show --full`.
     """
     from comity.node.messages.catalogue import near, pages
 

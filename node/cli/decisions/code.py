@@ -39,8 +39,9 @@ NamesArgument = Annotated[
     list[str],
     argument(
         "ASSET...",
-        "Asset names, patterns, or '*' for every asset in the checkout. Prefix a partner's asset with its"
-        " member name. You can also pass an intent ID to select that intent's outputs or an agent's SQL.",
+        "Asset names, patterns, or '*' for every asset in the checkout. Prefix a partner's asset with the"
+        " partner's domain. You can also pass an intent ID, which selects the code for that intent's"
+        " outputs or, for an agent's query, its SQL.",
     ),
 ]
 CheckoutOption = Annotated[Path, option("DIR", "Path to your checkout of the project.", "--checkout")]
@@ -48,14 +49,20 @@ FilesOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "A file that defines the assets, in case it is not found automatically. If an agent's node does not"
-        " provide the agent's SQL, run `comity intent show --json` on that node and pass the output here.",
+        "The file that defines the assets, if Comity cannot find it automatically. If you selected an"
+        " agent's query and its SQL cannot be fetched from the agent's node, run `comity intent show"
+        " --json` on that node, save the output to a file, and pass that file.",
         "--file",
     ),
 ]
 CommandOption = Annotated[
     str,
-    option("COMMAND", "The command that `comity exec` runs. Pass its intent file with --file.", "--command"),
+    option(
+        "COMMAND",
+        "For an asset written by `comity exec`, the command that produces it. Also pass the step's intent"
+        " file with --file.",
+        "--command",
+    ),
 ]
 YesOption = Annotated[
     bool, flag("--yes", "Sign without prompting for confirmation. Required when not running in a terminal.")
@@ -81,19 +88,20 @@ def review(
     author: Annotated[
         list[str] | None,
         option(
-            "ID", "An author who has not signed an authorship statement, such as agent/coder.", "--author"
+            "ID",
+            "A person or agent, such as agent/coder, who wrote the code but has not declared that with"
+            " `comity code author`.",
+            "--author",
         ),
     ] = None,
     forge_author: Annotated[
         list[str] | None,
-        option(
-            "NAME", "For CI: an author, as recorded by your code host (such as GitHub).", "--forge-author"
-        ),
+        option("NAME", "For CI: an author, as recorded by your Git host (such as GitHub).", "--forge-author"),
     ] = None,
     forge_reviewer: Annotated[
         list[str] | None,
         option(
-            "NAME", "For CI: a reviewer, as recorded by your code host (such as GitHub).", "--forge-reviewer"
+            "NAME", "For CI: a reviewer, as recorded by your Git host (such as GitHub).", "--forge-reviewer"
         ),
     ] = None,
     revision: Annotated[str, option("SHA", "For CI: the commit that was reviewed.", "--revision")] = "",
@@ -105,14 +113,17 @@ def review(
 
     The review covers every run of that code until the review expires. The command computes the code digests
     from your checkout without running any of the code. It shows the files, the authors, and the changes since
-    the last review. It rejects a review that would be invalid, such as a review of your own code. If you pass
-    a pattern, it skips those assets instead.
+    the last review.
 
-    In CI, sign with an automation credential and report what your code host recorded. The signed record
-    contains the revision and the number of authors and reviewers, but not their names.
+    The command fails if your review of an asset would be invalid, for example because you wrote the code
+    yourself. If you selected the assets with a pattern, the command skips such assets instead of failing.
 
-    If a pending request uses code that differs from your checkout, the command tells you before it prompts
-    for confirmation.
+    To record a pull request review from CI, sign with an automation credential, and use --forge-author,
+    --forge-reviewer, and --revision to pass the details from your Git host. The signed record contains the
+    revision and the number of authors and reviewers, but not their names.
+
+    If a step that is waiting to run uses different code than your checkout, the command warns you before it
+    asks for confirmation.
     """
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions, forge_parameters
 
@@ -137,8 +148,9 @@ def author(
 ) -> None:
     """Sign a statement that you, as a person or an agent, wrote the code of one or more assets.
 
-    Code is treated as agent-written unless a person in the code's organization has signed as its author and
-    no agent has. Authors cannot review their own code.
+    By default, Comity assumes that code was written by an AI agent. Code counts as human-written only if a
+    person in the organization that runs it has signed as its author, and no agent has done so. Authors cannot
+    review their own code.
     """
     from comity.node.signing.code_reviews import CodeSelection, StatementOptions
 
@@ -235,8 +247,8 @@ def _say_code(out: Console, pieces: list[AssetSource]) -> None:
 def list_code(at: CommonOptions) -> None:
     """List the 1,000 most recent code review and authorship statements.
 
-    The state `active` means only that the statement itself is valid. To check whether a statement applies to
-    a particular asset, run `comity code show`.
+    The status `active` means that a review or authorship statement is valid, but not necessarily that it
+    covers an asset's current code. To see which statements apply to an asset, run `comity code show`.
     """
     show_rows(
         at.hand().reader().code_statements(),
@@ -264,9 +276,9 @@ def withdraw(
 ) -> None:
     """Withdraw your code review or authorship statement.
 
-    Records that were signed by a single command for the same pattern are withdrawn together, in all
-    coalitions. Past decisions remain valid, but no new work can start under a permit that required the
-    review.
+    If you signed statements for several assets at once by passing a pattern, withdrawing one of them
+    withdraws them all, in every coalition. Past decisions remain valid, but no new work can start under a
+    permit that required the review.
     """
     from comity.node.signing.code_reviews import take_back
 

@@ -26,12 +26,22 @@ app = new_app("decision", "List and inspect decisions (permits and refusals) and
     "comity decision list",
     "comity decision list --asset 'reports/**' --person operator/me",
     in_each=True,
+    option_help={
+        "data_class": (
+            "Only show decisions about assets with this data class. The filter uses the classes that the"
+            " assets had when the decision was made."
+        ),
+        "outcome": (
+            "Only show decisions with this outcome: `execute`, `restrict`, or `refuse`. Pass `permitted` to"
+            " match both `execute` and `restrict`."
+        ),
+    },
 )
 def list_decisions(at: ListOptions) -> None:
     """List the most recent permits and refusals stored on the local node.
 
-    This node receives a partner's decision only when a step here reads the output of that decision. Partners'
-    other decisions are not listed.
+    A decision on a partner's step is listed only if one of your own steps has read that step's output. Your
+    node does not receive the other decisions on partners' steps.
     """
     page, wanted, own = page_of(at, "decisions"), assets_wanted(at), at.hand().config().member
 
@@ -77,17 +87,18 @@ def show_decision(
         bool,
         flag(
             "--trace",
-            "Re-evaluate every vote and show its evaluation trace: credentials, evidence, approvals,"
-            " weights, rules, inputs, and adverse records such as revocations. With this option, you can"
-            " also pass the ID of an undecided intent or a single vote.",
+            "Re-evaluate every vote and show what it was based on: credentials, attestation evidence,"
+            " approvals, the request's trust score (weight), rules, inputs, and any records that count"
+            " against the request, such as revocations. With this option, you can also pass the ID of an"
+            " undecided intent or a single vote.",
             former="--working",
         ),
     ] = False,
 ) -> None:
     """Show a decision, including its votes and the reasons for them.
 
-    With --trace, the command exits with status 1 if a vote differs from this node's re-evaluation or cannot
-    be re-evaluated.
+    With --trace, your node re-evaluates the policy for each vote. The command exits with status 1 if a result
+    differs from the signed vote, or if a vote cannot be re-evaluated.
     """
     hand = at.hand()
     client = hand.reader()

@@ -45,15 +45,16 @@ app = new_app("intent", "List, inspect, dry-run, and withdraw intents (requests 
 
 
 ColumnsOption = Annotated[
-    list[str] | None, option("NAME", "A column that the outputs declare. May be repeated.")
+    list[str] | None,
+    option("NAME", "A column in the declared schema of the step's outputs. May be repeated."),
 ]
 InputsOption = Annotated[
     list[str] | None,
     option(
         "ASSET[@PARTITION]",
-        "An input asset. Prefix a partner's asset with its member name. For a partitioned asset, the"
-        " partition defaults to the one that matches the output, or to all partitions if there is no match."
-        " May be repeated.",
+        "An asset that the step reads. Prefix a partner's asset with the partner's domain. If you omit"
+        " @PARTITION for a partitioned asset, the command uses the partition that matches the output's, or"
+        " all partitions if none matches. May be repeated.",
         "--input",
     ),
 ]
@@ -62,8 +63,8 @@ TierOption = Annotated[
     number(
         0,
         3,
-        "Trust tier to assume for the step's execution context. Defaults to 1, the tier of a governed step"
-        " that measures its own process.",
+        "Trust tier to assume for the step. Defaults to 1, which is the usual tier of Dagster and Python"
+        " steps.",
     ),
 ]
 ReversibleOption = Annotated[
@@ -93,12 +94,18 @@ ExplainStepOption = Annotated[
     Path | None,
     option(
         "FILE",
-        "A JSON file describing the step, in the format that a code location submits. Other options add"
-        " to its contents.",
+        "A JSON file that describes the step, in the same format that a pipeline sends to its node. Values"
+        " from the other options are added to those in the file.",
     ),
 ]
 AssetOption = Annotated[
-    list[str] | None, option("ASSET[@PARTITION]", "An output asset, such as `released`. May be repeated.")
+    list[str] | None,
+    option(
+        "ASSET[@PARTITION]", "Name of an asset that the step writes, such as `released`. May be repeated."
+    ),
+]
+PurposeOption = Annotated[
+    str, option("NAME", "Purpose of the step. Defaults to the purpose in the node's settings.")
 ]
 
 
@@ -117,7 +124,7 @@ def explain(
     partition: Annotated[str, option("KEY", "Partition to use for outputs that don't specify one.")] = "",
     column: ColumnsOption = None,
     input_asset: InputsOption = None,
-    purpose: Annotated[str, option("NAME", "Purpose of the step. Defaults to the node's purpose.")] = "",
+    purpose: PurposeOption = "",
     credential: RunCredentialOption = "",
     ticket_file: TicketOption = None,
     run: Annotated[
@@ -137,9 +144,9 @@ def explain(
     This is a dry run: nothing is submitted, stored, or sent. The command exits with status 1 if the step
     would not run.
 
-    The command does not measure an execution context. It assumes that govern(defs) has measured the step's
-    context, and that the outputs are stored by an IO manager that retains versions. With --step, it uses the
-    values in the file instead.
+    The command does not inspect your code or storage. It assumes a typical Dagster step, whose code Comity
+    has measured and whose IO manager retains earlier versions of its outputs. If you pass a file with --step,
+    the values in that file replace these assumptions.
 
     With --policy, the node evaluates the step against the specified draft policies instead of the active
     ones, so you can test them before anyone signs them. Inputs that have not been written yet are assumed to
@@ -205,14 +212,29 @@ def _typo_warnings(hand: Hand, words: StepOptions, drafts: Iterable[Path], *, ne
 
 
 @command(
-    app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
+    app,
+    "list",
+    "comity intent list",
+    "comity intent list --outcome refused --since 2026-01-31",
+    in_each=True,
+    option_help={
+        "data_class": (
+            "Only show intents for assets with this data class. The filter uses the classes that the assets"
+            " had when the decision was made."
+        ),
+        "outcome": (
+            "Only show intents with this status, such as `permitted`, `deferred`, or `expired`, or with this"
+            " outcome: `execute`, `restrict`, `defer`, or `refuse`. If a partner's intent has not been"
+            " decided yet, your organization's vote is used as its outcome."
+        ),
+    },
 )
 def list_intents(at: ListOptions) -> None:
     """List the most recent intents from this node and its partners.
 
-    A partner's intent has the status [bold]seen[/bold] until this node receives a decision on it. In the
-    meantime, the list shows how your organization voted. The MEMBER column is omitted if all the listed
-    intents are your own.
+    A partner's intent has the status `seen` until this node receives a decision on it. In the meantime, the
+    list shows how your organization voted. The MEMBER column is omitted if all the listed intents are your
+    own.
     """
     page, wanted, own = page_of(at, "intents"), assets_wanted(at), at.hand().config().member
     partners = any(row["member"] != own for row in page.rows)
@@ -245,9 +267,9 @@ def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
 def withdraw(at: CommonOptions, intent: IntentArgument) -> None:
     """Withdraw an undecided intent that the local node submitted.
 
-    Comity stops requesting votes and approvals for the intent, both here and from partners, and existing
-    approvals no longer have any effect. If a run is paused waiting for the intent, that run is canceled. A
-    later run submits a new request.
+    Comity stops requesting votes and approvals for the intent from your organization and from partners.
+    Approvals that were already given no longer have any effect. If a run is paused waiting for the intent,
+    that run is canceled. A later run submits a new request.
     """
     from comity.node.client import WithdrawalForm
 

@@ -47,7 +47,7 @@ RunOption = Annotated[
     str,
     option(
         "ID",
-        "Orchestrator ID of the run that the ticket authorizes. If omitted, the ticket is bound to the"
+        "ID of the run to authorize, such as a Dagster run ID. If omitted, the ticket is valid only for the"
         " first run that uses it.",
     ),
 ]
@@ -89,11 +89,11 @@ def ticket(
 ) -> None:
     """Authorize a run by signing a launch ticket with your own key.
 
-    If the run is paused because no one has authorized it, you don't need a ticket file. The run resumes under
-    your credential.
+    To authorize a run that is paused because no one has authorized it yet, omit --out. The command sends the
+    ticket to the node, and the run resumes under your credential.
 
-    With --out, the ticket is written to a file, which a code location can submit along with the run's steps.
-    If you also pass the credential as a file, the command does not need a node.
+    With --out, the ticket is written to a file, which your pipeline can present to the node when it requests
+    permits for the run's steps. If you also pass the credential as a file, the command does not need a node.
     """
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
     from comity.node.signing.counterparts import credentials_for_run, holder_under

@@ -12,14 +12,27 @@ from comity.node.cli.terminal.output import Console
 app = new_app()
 
 
-@command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
+@command(
+    app,
+    "waiting",
+    "comity waiting",
+    "comity waiting --json",
+    in_each=True,
+    option_help={
+        "outcome": (
+            "Only show steps with this status: `asking` (votes are being collected), `deferred` (waiting for"
+            " an approval or another requirement), `held` (too few members have voted), `unasked` (votes"
+            " cannot be requested yet), or `seen` (a partner's request)."
+        ),
+    },
+)
 def waiting(at: ListOptions) -> None:
     """List pending intents and what each one is waiting for.
 
-    The list includes this node's own intents, and partners' intents that your organization's vote deferred
-    for an approval or review that your people can provide. It also includes results that will be sent to
-    partners as soon as someone approves them. Finally, the command lists proposed configuration versions
-    (epochs) that your organization has not signed yet.
+    The list includes this node's own pending intents. It includes a partner's intent if your node voted to
+    defer it until someone in your organization approves it or reviews its code. Results that need approval
+    before they are sent to partners are also listed. Finally, the command lists proposed configuration
+    versions (epochs) that your organization has not signed yet.
     """
     hand = at.hand()
     page = page_of(at, "waiting")

@@ -55,8 +55,8 @@ CardsOption = Annotated[
     list[Path],
     option(
         "FILE",
-        "A member's card file (card.toml), which lists its public keys and addresses. Repeat for each"
-        " member.",
+        "A member's public identity file (card.toml), which lists its public keys and addresses. Repeat for"
+        " each member.",
         "--card",
     ),
 ]
@@ -82,8 +82,8 @@ QuorumOption = Annotated[
     number(
         0,
         13,
-        "Number of votes required for a decision. Use this to require more than the minimum for the"
-        " coalition's size (for example, the minimum is 3 votes for 4 members and 5 votes for 7).",
+        "Number of votes required for a decision. Use this to require more votes than the default minimum,"
+        " which is, for example, 3 of 4 members or 5 of 7.",
     ),
 ]
 
@@ -108,14 +108,15 @@ def new(
         list[str] | None,
         option(
             "DOMAIN",
-            "A member that is trusted to publish reference values for code and machines. Can be repeated.",
+            "A member that the coalition trusts to publish reference values, which are the expected hashes"
+            " of approved code and machines. Can be repeated.",
         ),
     ] = None,
     quorum: QuorumOption = 0,
     out: DraftFileOption = Path("coalition.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft a new coalition from its members' card files, and sign it with your organization key.
+    """Draft and sign a new coalition, using each member's public identity file (card.toml).
 
     Send the resulting file to every member. Each member reviews it with `comity coalition show`, signs it
     with `comity coalition sign`, and passes it to the next member. Alternatively, members can sign separate
@@ -171,8 +172,9 @@ def sign(
         Path | None,
         argument(
             "FILE",
-            "A coalition file to sign in place, the ID of an open proposal, or the domain of an invitee"
-            " that a proposal would admit. If omitted, the node's certificates are renewed.",
+            "What to sign: a coalition file (which is updated in place) or the ID of a proposed"
+            " configuration change. To sign a proposal that admits a new member, you can also pass that"
+            " member's domain. If omitted, the command renews the node's certificates instead.",
         ),
     ] = None,
     days: NodeDaysOption = 365,
@@ -185,20 +187,25 @@ def sign(
     force: ForceOption = False,
     undo: Annotated[
         bool,
-        flag("--undo", "Withdraw a signature that has never left this machine, and delete the signed FILE."),
+        flag(
+            "--undo",
+            "Undo your signature on a draft, and delete the signed FILE. Use this only if the signed draft"
+            " has never left this machine.",
+        ),
     ] = False,
 ) -> None:
     """Sign the configuration version (epoch) in a coalition file, and add a certificate for this node.
 
-    Before signing with the organization key, the command shows what you are agreeing to: all of the rules if
-    you are not yet a member, or otherwise the changes that the draft makes. To read the full text of the
+    Before signing with the organization key, the command shows what you are agreeing to. New members see all
+    of the coalition's rules, and existing members see what the draft changes. To read the full text of the
     rules, run `comity coalition show --full`. In an interactive terminal, you are prompted for confirmation.
     Signing the same draft again has no effect.
 
-    If you omit FILE, the command renews the node's certificate in every coalition where it expires within 30
-    days.
+    If you omit FILE, the command instead renews each of the node's certificates that expires within 30 days,
+    in all of your coalitions.
 
-    With --undo, you can pass the draft's ID as FILE if you have already deleted the signed file.
+    To undo your signature on a draft whose file you have already deleted, use --undo and pass the draft's ID
+    instead of FILE.
     """
     from comity.node.cli.membership.certificate_renewal import renew_certificates
     from comity.node.cli.membership.coalition_sign import sign_named, undo_signature
@@ -289,22 +296,25 @@ def join(
         str | None,
         option(
             "HEX",
-            "The expected fingerprint, as provided by the other members. Pass at least the first 32 of its"
-            " 64 hex digits. When a script joins with a code from `invite --member`, pass the 32 digits"
-            " printed by `comity coalition fingerprint`.",
+            "The fingerprint that you expect the coalition to have. When joining with a coalition file, get"
+            " the fingerprint from the other members, and pass at least the first 32 of its 64 hex digits."
+            " When a script accepts an invitation created by `comity coalition invite --member`, pass the"
+            " output of `comity coalition fingerprint` instead.",
         ),
     ] = None,
 ) -> None:
     """Join a coalition using an invitation code or a coalition file.
 
-    With a code, the command shows the inviter's key, the members, and the rules, and prompts you before
-    signing. It then waits for the members to sign. You can interrupt it and run it again later. Your node
-    does not need to be running.
+    With an invitation code, the command shows the inviter's key, the members, and the rules, and prompts you
+    before signing. It then waits for the members to sign. You can interrupt it and run it again later. Your
+    node does not need to be running.
 
-    With a file, the command verifies the file and writes coalition.toml, roots.toml, and roots/ to the node
-    directory. If the node is already a member, it is updated to the newer configuration version (epoch) in
-    the file, and a running node applies the update immediately. If the node belongs to other coalitions, the
-    new coalition is added in its own subdirectory.
+    With a coalition file, the command verifies the file and writes coalition.toml, roots.toml, and roots/ to
+    the node directory. If the node already belongs to other coalitions, the new coalition's files are stored
+    in a separate subdirectory.
+
+    You can also use this command to update a coalition that you have already joined, by passing a file that
+    contains a newer configuration version (epoch). A running node applies the update immediately.
     """
     from comity.node.coalition.invitation_code import looks_like_code
 
@@ -477,9 +487,9 @@ def roots(
 ) -> None:
     """Print a coalition's roots and their fingerprint.
 
-    The roots are a public file that lets anyone verify the coalition's decisions. A bundle can only be
-    verified with the roots of a configuration version (epoch) that the bundle contains. For an older bundle,
-    use --epoch to print the roots of an earlier version.
+    The roots are a public file that lets anyone verify the coalition's decisions. Each roots file refers to
+    one configuration version (epoch), and can verify only bundles that include that version. To verify an
+    older bundle, use --epoch to print the roots for an earlier version.
     """
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition

@@ -81,9 +81,9 @@ AddedKeysOption = Annotated[
     list[str] | None,
     option(
         "KEY",
-        "A key to add, as a public key file or a pkcs11: or command: URI. URIs are saved for later"
-        " commands. If you are also removing the key that you sign with, pass the new key's private key"
-        " file or URI. Can be repeated.",
+        "An organization key to add. Pass a public key file, or a `pkcs11:` or `command:` URI, which is"
+        " saved for later commands. If you are also removing your current signing key, the command must be"
+        " able to sign with the new key, so pass the new key's private key file or URI. Can be repeated.",
     ),
 ]
 
@@ -97,7 +97,7 @@ AddedKeysOption = Annotated[
 )
 def admit(
     at: SigningOptions,
-    card: Annotated[list[Path], argument("CARD", "The card file (card.toml) of each new member.")],
+    card: Annotated[list[Path], argument("CARD", "The public identity file (card.toml) of each new member.")],
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
@@ -105,7 +105,7 @@ def admit(
 
     Have the new member sign the draft first, and then propose it to the existing members. All of them must
     sign, or only a quorum if the coalition uses ballots. Running nodes apply the change without a restart.
-    The new member then joins using any member's coalition.toml.
+    The new member then runs `comity coalition join` with a copy of any existing member's coalition.toml.
 
     A new member can access all of the coalition's records, including those from before it joined. Do not
     admit partners to your organization's single-member coalition.
@@ -155,8 +155,9 @@ def upgrade(
         list[str] | None,
         option(
             "MEMBER",
-            "Trust this member to publish reference values. Replaces the current list of publishers. Can be"
-            " repeated.",
+            "A member that the coalition trusts to publish reference values, which are the expected hashes"
+            " of approved code and machines. Can be repeated. The members that you specify replace all"
+            " current publishers.",
         ),
     ] = None,
     out: DraftFileOption = Path("next.toml"),
@@ -164,16 +165,17 @@ def upgrade(
 ) -> None:
     """Draft a configuration version (epoch) that upgrades the coalition to the latest policy engine.
 
-    Install this version of Comity on all nodes first, because older nodes cannot vote under the new
-    configuration version. Until it takes effect, all nodes keep using the old engine, so no votes are lost.
+    First upgrade every node to this release of Comity, because nodes on older releases cannot vote once the
+    draft takes effect. Until then, all nodes keep using the old policy engine, so voting is not interrupted.
     The draft describes what the new engine changes.
 
-    With --ballots, this is the last configuration version that all members must sign. Later changes need only
-    a quorum of signatures, and the nodes adopt them within seconds. This prevents a single unresponsive or
+    With --ballots, all members must still sign this draft, but later configuration changes need signatures
+    from only a quorum, and the nodes apply them within seconds. This prevents a single unresponsive or
     uncooperative member from blocking the coalition.
 
-    With --publisher, a step is rated tier 0 until a publisher's reference values cover its code and packages.
-    Tiers 2 and 3 require a publisher.
+    Use --publisher to choose the members that may publish reference values, which are the expected hashes of
+    approved code and packages. Once a coalition has a publisher, a step has trust tier 0 unless its code and
+    packages match published values. Steps can reach tiers 2 and 3 only if the coalition has a publisher.
     """
     from comity.attestation.bundles.engine_ids import engine_id
     from comity.node.coalition.founding import epoch_of
@@ -220,8 +222,9 @@ def rekey(
     keys can sign on its behalf, so a spare key stored elsewhere protects you if one key is lost. Records
     signed with a removed key become invalid until you re-sign them with `comity key renew`.
 
-    If the coalition uses ballots, the draft also registers this node to vote in them. After restoring a node
-    from a backup, run the command without --add or --drop to register the restored node.
+    If the coalition uses ballots, the draft also registers this node as a voter on configuration changes.
+    After restoring a node from a backup, run the command without --add or --drop to register the restored
+    node.
     """
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
@@ -285,9 +288,9 @@ def dismiss(
 ) -> None:
     """Draft a configuration version (epoch) that removes a member from the coalition.
 
-    If the coalition uses ballots, the other members can approve the change without the affected member. If
-    that member does not respond, it is counted as voting no. Without ballots, the affected member must also
-    sign. If it refuses, create a successor coalition with `comity coalition create-successor`.
+    If the coalition uses ballots, the other members can remove a member without its agreement, and a member
+    that does not respond counts as a no vote. Without ballots, the member that is being removed must also
+    sign the draft. If it refuses to sign, replace the coalition by using `comity coalition create-successor`.
     """
     _draft_without(at, member, out, force=force)
 
@@ -316,8 +319,8 @@ def leave(
     """Leave a coalition by drafting a configuration version (epoch) that removes your organization.
 
     The other members sign the draft like any other change, and your node keeps participating until it takes
-    effect. With --immediately, your node stops voting in the coalition immediately, and the other members treat
-    it as unresponsive until they dismiss you. In both cases, your node retains its records.
+    effect. With --immediately, your node stops voting right away, and the other members treat it as
+    unresponsive until they remove your organization. In both cases, your node retains its records.
     """
     if at_once:
         _leave_at_once(at)
@@ -386,7 +389,9 @@ def succeed(
     card: Annotated[
         list[Path],
         option(
-            "FILE", "A member's card file (card.toml). Repeat for each member of the new coalition.", "--card"
+            "FILE",
+            "A member's public identity file (card.toml). Repeat for each member of the new coalition.",
+            "--card",
         ),
     ],
     out: DraftFileOption = Path("coalition.toml"),
@@ -394,12 +399,13 @@ def succeed(
 ) -> None:
     """Create a successor to a coalition that has lost too many members to approve changes.
 
-    The successor has the same name, taxonomy, and policies, and its first configuration version (epoch)
-    references the old coalition's last one. Members sign and join it like any new coalition, and their asset
-    versions are transferred to it.
+    The new coalition has the same name, taxonomy, and policies as the old one, and its first configuration
+    version (epoch) references the old coalition's final version. Members sign and join it like any new
+    coalition. Their existing asset versions can then be imported into the new coalition.
 
-    If you start over with a new node directory, keep the old directory, whose bundles can still be verified
-    with the old roots. Then run `comity adopt` to record your current data again.
+    If you join the new coalition with a new node directory, run `comity adopt` to register your current data
+    again. Keep the old node directory, because bundles exported from it can still be verified with the old
+    coalition's roots file.
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition

@@ -39,8 +39,9 @@ ExpectKeyOption = Annotated[
     str,
     option(
         "HEX",
-        "Verify the other organization's key without prompting, for use in scripts. Pass at least the first"
-        " 32 hex digits of `organization_key` from its card.toml.",
+        "The key that you expect the other organization to have, so that a script can verify it without a"
+        " prompt. Pass at least the first 32 hex digits of the `organization_key` value in that"
+        " organization's public identity file (card.toml).",
     ),
 ]
 AutomationOption = Annotated[
@@ -54,15 +55,16 @@ MembersOption = Annotated[
     list[str] | None,
     option(
         "DOMAIN",
-        "With --name, an organization to invite. Each invitee receives its own code. Can be repeated up to"
-        " 12 times.",
+        "An organization to invite to the new coalition. Each invitee receives its own invitation code."
+        " Requires --name. Can be repeated up to 12 times.",
     ),
 ]
 AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "With --name, an asset for the coalition to govern as an export. Can be repeated.",
+        "An asset that the new coalition's policy should treat as an export. Requires --name. Can be"
+        " repeated.",
     ),
 ]
 KeepOption = Annotated[
@@ -70,27 +72,36 @@ KeepOption = Annotated[
     option("COLUMN", "With --asset, a column to allowlist for export. Implies --closed. Can be repeated."),
 ]
 PurposeOption = Annotated[
-    str, option("NAME", "With --asset or --table, the purpose that steps run under. Defaults to research.")
+    str,
+    option(
+        "NAME",
+        "The purpose that steps run under in the policy generated from --asset or --table. Defaults to"
+        " research.",
+    ),
 ]
 PoliciesOption = Annotated[
     list[Path] | None,
     option(
-        "FILE", "With --name, a policy file to use instead of generating one from --asset. Can be repeated."
+        "FILE",
+        "A policy file for the new coalition, to use instead of a policy generated from --asset. Requires"
+        " --name. Can be repeated.",
     ),
 ]
 TaxonomyOption = Annotated[
     Path | None,
     option(
         "FILE",
-        "With --name, the taxonomy file to use. Defaults to the taxonomy from `comity policy template`.",
+        "The taxonomy file for the new coalition. Requires --name. Defaults to the taxonomy from `comity"
+        " policy template`.",
     ),
 ]
 TablesOption = Annotated[
     list[str] | None,
     option(
         "FILE",
-        "With --name, a CSV or Parquet sample from which Comity generates a table definition for pooled"
-        " queries. Use NAME=FILE to set the table name. Can be repeated.",
+        "A sample CSV or Parquet file of a table for pooled queries. Comity uses the sample to define the"
+        " table's columns in the new coalition's policy. Use NAME=FILE to set the table name. Requires"
+        " --name. Can be repeated.",
     ),
 ]
 PersonsOption = Annotated[
@@ -103,7 +114,11 @@ PersonsOption = Annotated[
 ]
 ApprovalOption = Annotated[
     str,
-    option("CLASS", "With --table, the authority class that must approve each site's response to a query."),
+    option(
+        "CLASS",
+        "Require someone with this authority class to approve each site's response to a pooled query."
+        " Requires --table.",
+    ),
 ]
 EncodingOption = Annotated[
     str, option("NAME", "With --table, the encoding of CSV samples that are not UTF-8. Defaults to cp1252.")
@@ -161,10 +176,12 @@ def invite(
     their codes, everyone compares a single fingerprint that covers all keys. If any invitee declines or does
     not respond, the coalition is not created.
 
-    If a founding member runs Comity 0.4, --asset generates an open policy, and --closed fails.
+    If any member of the new coalition runs Comity 0.4, the policy generated from --asset is an open policy,
+    with no column allowlist. Passing --closed causes an error in that case.
 
-    With --json, the command prints one line per stage: invited, arrived, and then either joined or proposed.
-    With --member, the stages are invited, arrived, gathered, signed, and joined.
+    With --json, the command prints one line for each stage of the invitation: `invited`, `arrived`, and then
+    either `joined` or `proposed`. If you also pass --member, the stages are `invited`, `arrived`, `gathered`,
+    `signed`, and `joined`.
     """
     from comity.node.cli.membership.invitation_rules import Founding
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
@@ -202,14 +219,19 @@ def invite(
 def fingerprint_of_cards(
     cards: Annotated[
         list[Path],
-        argument("CARD", "The card.toml files of all founding members, including your own, in any order."),
+        argument(
+            "CARD",
+            "The public identity files (card.toml) of all founding members, including your own, in any"
+            " order.",
+        ),
     ],
     as_json: JsonOption = False,
 ) -> None:
     """Compute the fingerprint of all founding members' keys, for use in scripted invitations.
 
-    Pass the result to the --fingerprint option of `invite --member` and `join CODE`. Make sure that you
-    obtain the card files over a trusted channel.
+    Pass the result to the --fingerprint option of `comity coalition invite` (with --member) and of `comity
+    coalition join`. The fingerprint is computed from the members' public identity files (card.toml), so make
+    sure that you obtain those files over a trusted channel.
     """
     from comity.node.coalition.cards import read_card, require_distinct
     from comity.node.coalition.invitation_fingerprint import founders_fingerprint, in_groups

@@ -240,8 +240,9 @@ def proposals(at: CommonOptions) -> None:
 def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
     """Withdraw your organization's proposal, or decline another member's proposal.
 
-    A withdrawn proposal does not take effect unless the nodes have already started a ballot on it. A declined
-    proposal still takes effect if enough other members sign it.
+    Withdrawing your own proposal prevents it from taking effect, unless the nodes have already started voting
+    on it in a ballot. If you decline another member's proposal, it can still take effect if enough other
+    members sign it.
     """
     from comity.node.client.governance_forms import DeclineForm
 

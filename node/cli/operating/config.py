@@ -11,10 +11,11 @@ app = new_app("config", "Validate a node's configuration.")
 
 @command(app, "check", "comity config check", "comity config check --home NODE_DIR")
 def check(at: CommonOptions) -> None:
-    """Validate the files that a node needs to start: settings, keys, tokens, card, and coalition file.
+    """Validate the settings, keys, tokens, card.toml, and coalition file that a node needs to start.
 
-    This command does not start the node. Errors report the file, line, and key, and suggest the closest valid
-    name. If a login provider is configured, the command also contacts that provider.
+    This command does not start the node. Each error shows the file, line, and setting, and suggests the
+    closest valid name for a misspelled setting. If single sign-on is configured, the command also contacts
+    the identity provider.
     """
     from comity.node.maintenance.config_check import check_home
 

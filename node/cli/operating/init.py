@@ -41,8 +41,9 @@ InitialListenOption = Annotated[
     str | None,
     option(
         "ADDRESS",
-        "Address (host:port) on which the node listens for partners. If --address is not set, defaults"
-        " to a free localhost port chosen based on your organization's domain.",
+        "Address (host:port) on which the node listens for partners. If you pass neither this option nor"
+        " --address, the node listens on localhost, using a free port derived from your organization's"
+        " domain.",
     ),
 ]
 
@@ -71,14 +72,16 @@ def init(
     """Set up your organization's node, keys, and initial policy in a single-member coalition.
 
     The command inspects the Dagster project in the current directory or, if there is none, any scripts that
-    use `comity.step`. It does not run assets or read any rows. It then writes a suggested policy to the
-    project's `comity` directory and activates it. If a policy already exists there, it is used unchanged.
-    Under a closed policy, exported assets contain only allowlisted columns.
+    use `comity.step`. It does not run assets or read any rows. The command then writes a suggested policy to
+    the project's `comity` directory and activates that policy. If the directory already contains a policy,
+    that policy is used unchanged. With --closed, the suggested policy exports only allowlisted columns.
 
-    An asset is treated as an export if Comity's IO manager publishes it, or if its name, group, or IO manager
-    contains a word such as `export`. Columns are detected from `dagster/column_schema` metadata, the output
-    type, dbt, the latest materialization, or the code. Assets that the project only reads are not added to
-    the policy.
+    The suggested policy treats an asset as an export if Comity's IO manager publishes it to partners, or if
+    the name of the asset, its group, or its IO manager contains a word such as `export`. Assets that the
+    project reads but does not write are not added to the policy.
+
+    To find an asset's columns, the command checks the asset's `dagster/column_schema` metadata, output type,
+    dbt definition, latest materialization, or source code.
 
     The command also issues a credential for Dagster runs and writes a systemd service unit. You can add
     coalitions with partners later.

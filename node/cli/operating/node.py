@@ -67,7 +67,11 @@ DetachOption = Annotated[
 ]
 NamespacesOption = Annotated[
     list[str] | None,
-    option("DOMAIN", "An additional domain under which your organization writes assets. Can be repeated."),
+    option(
+        "DOMAIN",
+        "An additional domain that your organization can use as the prefix of its asset names. Can be"
+        " repeated.",
+    ),
 ]
 LogFileOption = Annotated[
     Path | None,
@@ -119,10 +123,11 @@ def init(
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Create a node directory with keys, tokens, settings, and a public card file for other members.
+    """Create a node directory with keys, tokens, settings, and a public identity file (card.toml).
 
-    The organization key signs the coalition's configuration, certificates, and credentials. A running node
-    never needs this key, so you should store it elsewhere once the node has a certificate.
+    The organization key signs coalition configurations, node certificates, and credentials. A running node
+    never needs this key, so move the key out of the node directory once you have used it to sign the node's
+    certificate.
     """
     from comity.node.maintenance.new_home import NewHome, make_home
     from comity.node.maintenance.own_address import NONE

@@ -106,8 +106,8 @@ def restore(
         bool,
         flag(
             "--confirm",
-            "Show and confirm the row filter lists, credentials, and shares that are on hold after a"
-            " restore.",
+            "After a restore, show the credentials, row filter lists, and shared assets that the node"
+            " paused as a precaution, and reactivate them.",
         ),
     ] = False,
     home: HomeOption = None,
@@ -115,13 +115,18 @@ def restore(
 ) -> None:
     """Restore a node from a backup into a new node directory.
 
-    Make sure that the old node is no longer running. The restored node gets a new key, certified by the
-    organization key, so that it cannot contradict anything the old node signed after the backup. It
-    automatically fetches missing records from other members.
+    Make sure that the old node is no longer running. The restored node does not know what the old node signed
+    after the backup was taken. To avoid signing conflicting records with the same key, it uses a new node
+    key, which the organization key certifies. The restored node automatically fetches missing records from
+    other members.
 
-    A backup does not include later withdrawals or revocations. For this reason, row filter lists and
-    credentials for people and agents are put on hold until you renew them or run this command with --confirm.
-    Shares are on hold until you use --confirm. That option prompts you first only in an interactive terminal.
+    A backup does not include consent withdrawals or revocations that happened after it was taken. As a
+    precaution, the restored node pauses the credentials of people and agents, the lists of people that row
+    filters use, and the sharing of assets with partners.
+
+    To reactivate everything that a restore paused, run `comity node restore --confirm`. It asks for
+    confirmation in an interactive terminal, but not in a script. You can also reactivate a single credential
+    by reissuing it, or a single row filter list by materializing it again.
     """
     if confirm and file is not None:
         raise ConfigError(

@@ -27,8 +27,8 @@ OutOfDateOption = Annotated[
     Path | None,
     option(
         "STORE",
-        "Delete data in this directory or DuckDB file that a withdrawal has made out of date, instead"
-        " of pruning records.",
+        "Instead of pruning records, delete data that became out of date when a person withdrew consent."
+        " Pass the directory or DuckDB file that contains the data.",
     ),
 ]
 SnapshotsOption = Annotated[
@@ -74,18 +74,22 @@ def prune(
     will be removed and prompts for confirmation. In a script, nothing is removed unless you pass --yes. If
     the node is running, the command only reports what could be removed.
 
-    Current asset versions, their ancestors, and the records that prove them are always retained, as are all
-    records that serve as evidence against others. Assets that read their own earlier versions retain their
-    entire history. Before pruning, the node signs a record of the operation, which appears in `comity audit`.
+    Pruning never removes the records needed to verify a current asset version or its upstream versions, or
+    records that are evidence of misbehavior by others. If an asset reads its own earlier versions, its entire
+    history is retained. Before pruning, the node signs a record of the operation, which appears in `comity
+    audit`.
 
-    With --out-of-date, the node must be running. The command deletes data rather than records, and the node
-    signs a record of each deletion for your partners.
+    With --out-of-date, the command deletes stored data that became out of date when a person withdrew
+    consent. It does not remove any records. The node must be running, because it signs a record of each
+    deletion for your partners.
 
-    With --snapshots, the node must also be running. The command deletes old snapshots, tags, logs, and files
-    from the table's directory, and then scans the remaining files for withheld data. Nothing is deleted
-    unless every current file appears in the directory listing. Exits with status 1 if withheld data remains,
-    if the table does not match its record, or if old files may remain outside the directory or as object
-    versions.
+    With --snapshots, the command deletes a Delta or Iceberg table's old snapshots, tags, logs, and data
+    files, and then scans the remaining files for withheld data. The node must be running. As a safeguard,
+    nothing is deleted unless all of the table's current data files are found in the table's directory.
+
+    With --snapshots, the command exits with status 1 if withheld data remains or the table does not match its
+    materialization record. It also exits with status 1 if old files may still exist outside the table's
+    directory, or as earlier object versions in a bucket.
     """
     if [older_than is not None, out_of_date is not None, bool(snapshots)].count(True) != 1:
         raise typer.BadParameter("Specify exactly one of --older-than, --out-of-date, or --snapshots.")

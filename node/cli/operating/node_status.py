@@ -41,8 +41,8 @@ def status(
         Literal["quorum", "all"] | None,
         typer.Option(
             help=(
-                "Wait until the node is running and voting, and either a quorum or all members are"
-                " reachable. Exits with status 1 on timeout."
+                "Wait until the node is running, is able to vote, and can reach a quorum of members"
+                " (`quorum`) or every member (`all`). Exits with status 1 on timeout."
             )
         ),
     ] = None,
@@ -52,8 +52,8 @@ def status(
 ) -> None:
     """Show the node's status: reachable members, quorum availability, and open intents.
 
-    To use the command as a health check, pass only `--json`. It then succeeds as long as the node responds,
-    with any number of coalitions and even without a quorum.
+    For a health check, run `comity node status --json` with no other options. This check succeeds whenever
+    the node responds, even if a quorum is unavailable, and it works for any number of coalitions.
     """
     from comity.node.client import NodeError
     from comity.node.core.covered_assets import OUT

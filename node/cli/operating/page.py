@@ -25,13 +25,14 @@ def page(
 ) -> None:
     """Print a login link for the web UI, which shows waiting steps, decisions, and connected members.
 
-    The link can be used once, in one browser, and expires after two minutes. The session lasts eight hours
-    unless you change `session_hours` in the `page` table of node.toml.
+    The link can be used once, in one browser, and expires after two minutes. The login session lasts eight
+    hours unless you change `session_hours` in the `page` section of node.toml.
 
-    The node serves the web UI only if `listen` is set in that table. To access it from other machines, use a
-    reverse proxy and set `address` in the same table to the proxy's address.
+    The node serves the web UI only if `listen` is set in the `page` section of node.toml. To access the web
+    UI from other machines, use a reverse proxy and set `address` in the same section to the proxy's address.
 
-    The session itself cannot sign anything. Approvers sign in the browser with their own keys.
+    Logging in does not allow anyone to sign records. Approvers use their own private keys, in the browser, to
+    sign approvals.
     """
     hand = at.hand()
     link = (hand.reader() if look_only else hand.operator()).page_link()

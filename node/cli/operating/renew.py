@@ -21,8 +21,8 @@ def renew(
         list[str] | None,
         argument(
             "[NAME]...",
-            "Additional items to renew, by the ID or name shown in the list. Pass `all` to renew every"
-            " listed item.",
+            "Names or IDs of additional items to renew, as shown by `comity renew --check`. Pass `all` to"
+            " renew every listed item.",
         ),
     ] = None,
     let_end: Annotated[
@@ -46,11 +46,12 @@ def renew(
     ] = False,
     yes: Annotated[bool, flag("--yes", "Do not prompt for confirmation.")] = False,
 ) -> None:
-    """Renew items in all coalitions that have expired or will expire within 30 days.
+    """Renew certificates, credentials, and consents that have expired or will expire within 30 days.
 
-    Each item is renewed with the same terms and duration. By default, the command renews the node's
-    certificate and credential, and your standing consents. To renew other items, pass their names or IDs.
-    Revoked items are never renewed. The node can be running or stopped, and does not need to be restarted.
+    By default, the command renews the node's certificate, the node's credential, and any consents that your
+    organization has given in advance, in all of your coalitions. To renew other items, such as a person's
+    credential, pass their names or IDs. Each item is renewed with the same terms and duration, and revoked
+    items are never renewed. The node can be running or stopped, and does not need to be restarted.
 
     To renew a delegation, a code review, or a person's approval, pass the key that signed it with --key.
     """

@@ -26,7 +26,7 @@ AssetsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "Assets that the worker can materialize, such as released, 'reports/**' (everything under"
+        "Assets that the worker can materialize, such as `partner_export`, 'reports/**' (everything under"
         " reports), or '**' (all assets). Can be repeated.",
     ),
 ]
@@ -34,7 +34,8 @@ AgentOption = Annotated[
     bool,
     flag(
         "--agent",
-        "Issue a token that works only with `comity mcp`. Permissions are determined by the agent's key.",
+        "Issue a token for an AI agent. The token works only with `comity mcp`, and the credential issued"
+        " for the agent's key determines what the agent may do.",
     ),
 ]
 VariablesFileOption = Annotated[
@@ -70,7 +71,7 @@ def issue(
     """Issue a worker token and print the three environment variables needed to connect to this node.
 
     You can use the output as an env file or to create a Kubernetes secret. The token is valid immediately and
-    is shown only once. To accept workers, the node must have `listen` set in the `workers` table of
+    is shown only once. To accept workers, the node must have `listen` set in the `workers` section of
     node.toml.
     """
     from comity.node.home.address import bind_problem, host_and_port
@@ -132,7 +133,7 @@ def _patterns(hand: Hand, typed: list[str]) -> tuple[tuple[str, ...], list[str]]
 
 @command(app, "check", "comity worker check")
 def check(*, as_json: JsonOption = False) -> None:
-    """Check that this worker can connect to its node using its three environment variables.
+    """Check that this worker can connect to its node using COMITY_NODE, COMITY_TOKEN, and COMITY_CA.
 
     The command verifies the node's certificate and checks that the node accepts the token. It does not run a
     step.

@@ -37,8 +37,8 @@ After = Annotated[
     Path | None,
     option(
         "REPORT",
-        "The previous report you gave the auditor. Writes a shorter report that continues from it. By"
-        " default, the new period starts where that report ended.",
+        "Write a shorter follow-up to this earlier report, which the auditor already has. Unless you pass"
+        " --since, the new report starts where the earlier one ended.",
     ),
 ]
 Several = list[str] | None
@@ -66,6 +66,12 @@ PartnerOption = Annotated[
         "Only include activity in which this member made the request, owns the data, or received a copy.",
     ),
 ]
+DataClassOption = Annotated[
+    Several,
+    option(
+        "CLASS", "Only include activity that read or wrote an asset or column with this class.", "--class"
+    ),
+]
 
 
 @command(
@@ -75,8 +81,8 @@ PartnerOption = Annotated[
     "comity audit --template gdpr-30 --since 2026-01-01 --out article-30",
     "comity audit --after november --out december",
     statuses=(
-        "Exit status: 0 report written; 1 report written, but records are missing or have been modified; 2"
-        " invalid option."
+        "Exit status: 0 if the report was written, 1 if it was written but some records are missing or have"
+        " been modified, or 2 if an option is invalid."
     ),
 )
 def audit(
@@ -84,10 +90,7 @@ def audit(
     out: Annotated[Path, option("DIR", "New directory to write the report to.", "--out")],
     since: Since = "",
     until: Until = "",
-    data_class: Annotated[
-        Several,
-        option("CLASS", "Only include activity that wrote or read data or columns in this class.", "--class"),
-    ] = None,
+    data_class: DataClassOption = None,
     asset: Annotated[
         Several, option("PATTERN", "Only include activity that wrote, read, or copied matching assets.")
     ] = None,
@@ -112,9 +115,11 @@ def audit(
 ) -> None:
     """Generate a signed report from the audit log.
 
-    A row is included only if it matches every filter. If you repeat a filter, the row can match any of its
-    values. The command reads directly from the node's record store. If the node is running, it first has its
-    log cosigned by witnesses and fetches the other members' votes.
+    The report includes only activity that matches all of the filter options you pass. If you repeat an
+    option, such as --asset, activity that matches any of its values is included.
+
+    The command reads records directly from the node's database. If the node is running, it first asks its
+    witnesses to cosign its log, and fetches the other members' votes.
     """
     from comity.node.audit import sources
     from comity.node.audit.continuity import earlier_report

@@ -23,14 +23,18 @@ def invalidate(
     name: VersionArgument,
     check: Annotated[
         list[str] | None,
-        option("CODE", "Code of the check that failed, such as row_count_wrong. May be repeated."),
+        option(
+            "CODE",
+            "A short identifier for the data check that failed, such as row_count_wrong. May be repeated.",
+        ),
     ] = None,
     partition: VersionPartitionOption = None,
 ) -> None:
     """Invalidate a version of an asset so that no step can read it.
 
-    The node that wrote the version then rolls it back or quarantines it. The invalidation takes effect only
-    if your organization wrote the version, owns it, or is listed as an observer in a policy. To list or
-    withdraw invalidations, use `comity verification`.
+    When a version is invalidated, the node that wrote it rolls it back or quarantines it. The invalidation
+    takes effect only if your organization wrote the version, owns its data, or is listed in a policy as an
+    observer (a member that may report on other members' data). To list or withdraw invalidations, use `comity
+    verification`.
     """
     unwrap(publish)(at, name, failed=True, check=check, partition=partition)

@@ -56,13 +56,25 @@ class Format(StrEnum):
     PROV = "prov"
 
 
-@command(app, "show", "comity lineage show released", "comity lineage show clinic.example/partner_export")
+@command(
+    app,
+    "show",
+    "comity lineage show released",
+    "comity lineage show clinic.example/partner_export",
+    option_help={
+        "outcome": (
+            "Only show versions with this status: `promoted` (successfully committed), `quarantined`, or"
+            " `rolled_back`. You can also filter by the outcome of the step's decision: `execute` or"
+            " `restrict`."
+        ),
+    },
+)
 def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """Show the upstream versions of an asset, with their writers and permits.
 
-    The command shows the nearest 200 versions and summarizes the rest as a count per asset. If the asset has
-    several partitions and you don't specify one, it lists the partitions instead. If you use a filter such as
-    --asset or --limit, it lists the matching versions in a table, newest first.
+    The command shows the 200 closest upstream versions, and only counts the rest for each asset. If the asset
+    has several partitions and you don't specify one, the command lists the partitions instead. If you use a
+    filter such as --asset or --limit, the command lists the matching versions in a table, newest first.
     """
     from comity.node.client.selections import Listed, Selection
 
@@ -268,7 +280,8 @@ def export(
         str,
         argument(
             "ASSET",
-            "An asset, or the ID of a materialization record, permit, refusal, or proof of misbehavior.",
+            "An asset name, or the ID of a signed record to export. The record can be a materialization"
+            " record, a permit, a refusal, or proof that a member broke the protocol.",
         ),
     ],
     out: Annotated[Path, option("FILE", "File to write the export to.", "--out")],
@@ -278,7 +291,7 @@ def export(
         Format,
         option(
             "FORMAT",
-            "Output format: a Comity bundle, or the same records as dsse, in-toto, or prov.",
+            "Output format. Use `bundle` for `comity verify`. The other formats are for third-party tools.",
             "--format",
         ),
     ] = Format.BUNDLE,
@@ -292,9 +305,9 @@ def export(
     A bundle proves how a version was created. It does not show whether the version later became invalidated,
     tainted, or outdated. To check that, use `comity why` or an audit report.
 
-    The other formats are for third-party tools. `dsse` writes the records as JSON envelopes. `in-toto` writes
-    SLSA provenance for the files that your organization wrote, signed with the node's key. `prov` writes the
-    lineage as W3C PROV in JSON-LD.
+    To export the lineage for a third-party tool, use --format. The `dsse` format wraps each signed record in
+    a JSON envelope. The `in-toto` format contains SLSA provenance statements, signed with the node's key, for
+    the files that your organization wrote. The `prov` format is a W3C PROV graph in JSON-LD.
     """
     from comity.node.home.private_files import PUBLIC, write_file
     from comity.protocol.exchange.bundle import decode_bundle
@@ -392,10 +405,12 @@ def carry(
 ) -> None:
     """Link asset versions in a new coalition to their lineage in the old one.
 
-    First, bring the data into the new coalition with `comity adopt`. This command then signs an annotation
-    for each version whose content the old coalition recorded, so that `comity lineage show` displays the
-    matching old version. To prove the old version's lineage, export a bundle from the old node directory and
-    verify it with the old roots.
+    Use this command after you replace a coalition and register your data in the new one with `comity adopt`.
+    If an adopted version has the same content as a version that the old coalition recorded, the command signs
+    a link between the two, which `comity lineage show` then displays.
+
+    To prove the lineage of a version from the old coalition, export a bundle from the old node directory and
+    verify it with the old coalition's roots file.
     """
     from comity.node.home.home import Home
     from comity.node.maintenance.foreign_lineage import lineage_notes

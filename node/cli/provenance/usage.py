@@ -29,7 +29,8 @@ app = new_app()
     "comity usage --since 2026-11-01 --until 2026-11-30 --out november",
     "comity usage --compare november",
     statuses=(
-        "Exit status: 0 success; 1 a line is disputed, or the statement is not authentic; 2 invalid option."
+        "Exit status: 0 on success, 1 if a usage statement is not authentic or contradicts your node's"
+        " records, or 2 if an option is invalid."
     ),
 )
 def usage(
@@ -47,13 +48,17 @@ def usage(
 ) -> None:
     """Count governed materializations, or check a partner's usage statement.
 
-    Counts are grouped by member, credential, and asset. A node has records of all of its own organization's
-    versions, but only the partner versions that it has needed. With --out, the command signs the counts and
-    writes usage.csv, usage.jsonl (which lists the ID of every version), and a signed statement.
+    The command counts materializations by member, credential, and asset, for example for billing. The counts
+    include all of your own organization's asset versions. They include a partner's versions only if your node
+    has needed their records.
 
-    The paying organization checks that directory with --compare. A line is marked as disputed if the payer's
-    records contradict it. If the payer has only the request for a version, it can confirm that the work was
-    requested and not refused. It cannot confirm that the work was done, or verify the row and byte counts.
+    With --out, the command writes a usage statement, which is a directory that contains the counts
+    (usage.csv), the ID of every counted version (usage.jsonl), and a signed record of the counts.
+
+    If a partner sends you a usage statement as the basis for a bill, check it with --compare. A line in the
+    statement is marked as disputed if your node's records contradict it. If your node has a step's intent but
+    not its materialization record, it can confirm only that the work was requested and not refused. It cannot
+    confirm that the work was done, or verify the row and byte counts.
     """
     from comity.node.audit.folder import new_folder
     from comity.node.audit.sources import sources

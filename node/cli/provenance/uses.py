@@ -61,13 +61,15 @@ def uses(
 ) -> None:
     """Show who has used, received, or viewed an asset, and who was given its keys.
 
-    Each line represents one person, agent, or automation that wrote one downstream asset for one purpose. A
-    step is included if it had access to the data: one of your own steps once it has started, or a partner's
-    step once it was permitted. The output also lists the copies and tables that partners received, the
-    approvers who viewed the rows, and the recipients of decryption keys.
+    Uses are grouped by requester (a person, agent, or automated job), by the downstream asset that the step
+    writes, and by purpose. A step counts as a use once it has had access to the data. Your own steps count
+    from when they start, and partners' steps count from when they receive a permit.
 
-    The results come from the local node's records, and end with a list of what those records cannot show.
-    Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
+    In addition to the steps that used the asset, the output lists the copies and tables that partners
+    received, the approvers who viewed the rows, and the recipients of decryption keys.
+
+    The output is based only on the local node's records, and ends with a list of the kinds of use that those
+    records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
     """
     begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
     hand = at.hand()

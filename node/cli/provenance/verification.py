@@ -32,7 +32,9 @@ if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
     from comity.node.client.version_answers import VersionReport
 
-app = new_app("verification", "Confirm or invalidate asset versions, and list or withdraw these reports.")
+app = new_app(
+    "verification", "Publish, list, and withdraw reports that confirm or invalidate an asset version."
+)
 
 TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
 """The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
@@ -41,9 +43,13 @@ CheckOption = Annotated[
     list[str] | None,
     option(
         "CODE",
-        "Code identifying the check you ran, using lowercase letters, digits, and underscores. May be"
-        " repeated.",
+        "A short identifier for the check that you ran, using lowercase letters, digits, and underscores."
+        " May be repeated.",
     ),
+]
+FileOption = Annotated[
+    Path | None,
+    option("FILE", "The version's data file. Its digest and size are compared with the signed record."),
 ]
 
 
@@ -59,23 +65,21 @@ def publish(
     failed: Annotated[bool, flag("--failed", "Report that the version failed verification.")] = False,
     passed: Annotated[bool, flag("--passed", "Report that the version passed verification.")] = False,
     check: CheckOption = None,
-    file: Annotated[
-        Path | None,
-        option("FILE", "The version's data file. Its digest and size are compared with the signed record."),
-    ] = None,
+    file: FileOption = None,
     partition: VersionPartitionOption = None,
 ) -> None:
     """Confirm or invalidate a version on behalf of your organization.
 
-    The node signs the report and sends it to every member. With --file, the file's contents are compared with
-    the version's record. If they match, the match is reported. If they differ, the command exits with status
-    1. A mismatch is reported only if you also pass --failed, because the file might belong to a different
-    version.
+    The node signs a verification report and sends it to every member.
 
-    A failed verification takes effect if it comes from the version's writer, one of its owners, or an
-    observer listed in a policy. The version can then no longer be used, the writer's node rolls it back or
-    quarantines it, and all versions derived from it are tainted. A failed verification from any other member
-    is stored but has no effect.
+    With --file, the command compares a data file with the version's materialization record, and publishes a
+    successful verification if they match. If they differ, the command exits with status 1. Because the file
+    might simply belong to a different version, the mismatch is published only if you also pass --failed.
+
+    A report of a failed verification takes effect if it comes from the version's writer, one of its owners,
+    or a member that a policy authorizes to report on others' data (an observer). The version can then no
+    longer be used, the writer's node rolls it back or quarantines it, and all versions derived from it are
+    tainted. A failed verification from any other member is stored but has no effect.
     """
     from comity.node.client import TermForm, VerificationForm
 
@@ -219,9 +223,9 @@ def withdraw(
 ) -> None:
     """Withdraw a report that this node published about a version.
 
-    If the report has already caused a rollback or quarantine, that is not undone, and versions derived from
-    the reported version remain tainted. If the writer's node has not acted on the report yet, withdrawing it
-    cancels all of its effects.
+    If the node that wrote the version has not acted on the report yet, withdrawing the report cancels all of
+    its effects. If that node has already rolled back or quarantined the version, withdrawing the report does
+    not undo this, and downstream versions remain tainted.
     """
     from comity.node.client import WithdrawalForm
 

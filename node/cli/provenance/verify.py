@@ -73,6 +73,14 @@ RequireOption = Annotated[
         " exits with status 1 if any of them fails.",
     ),
 ]
+WitnessOption = Annotated[
+    list[str] | None,
+    option(
+        "KEY",
+        "Public key (verifier key) of a witness that you trust. Verification fails unless this witness"
+        " has cosigned the log in the audit report.",
+    ),
+]
 
 
 @command(
@@ -99,28 +107,25 @@ def verify(
             "An earlier report from the same node. Verifies that this report's history continues from it.",
         ),
     ] = None,
-    witness: Annotated[
-        list[str] | None,
-        option(
-            "KEY",
-            "Verifier key of a witness that you trust. The report's log must be cosigned by this witness.",
-        ),
-    ] = None,
+    witness: WitnessOption = None,
     require: RequireOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Verify a bundle or report offline, without a node.
 
-    The command prints one of two verification levels. [bold]signed[/bold] means that all signatures, record
-    chains, and certificates are valid, and that the records follow the protocol's rules.
-    [bold]re-judged[/bold] means that, in addition, the policy was re-evaluated for every vote and each result
-    matched the signed vote byte for byte. For a report, the HTML page and tables are also regenerated from
-    the records and compared.
+    The command reports one of two verification levels. The level `signed` means that all signatures, record
+    chains, and certificates are valid, and that the records follow the protocol's rules. The higher level,
+    `re-judged`, means that the command also re-evaluated the policy for every vote, and that each result
+    matched the signed vote byte for byte.
+
+    For an audit report, the command also regenerates the HTML page and tables from the signed records, and
+    checks that they match the ones in the report.
 
     If verification fails, the command prints the affected record and the reason, and exits with status 1.
 
-    If the bundle is older than the configuration version (epoch) pinned in the roots file, you need earlier
-    roots. Any member can provide them with `comity coalition roots --epoch N`.
+    Each roots file refers to one configuration version (epoch) of the coalition. To verify a bundle that
+    predates that version, you need the roots file for an earlier version. Any member can generate it with
+    `comity coalition roots --epoch N`.
     """
     from comity.node.audit.zipped import unpacked
 

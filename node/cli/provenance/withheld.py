@@ -28,10 +28,12 @@ def withheld(
 ) -> None:
     """List the rows that row filters removed from your organization's tables.
 
-    Only the node that wrote a table has this information, and partners cannot request it. The node retains
-    the filtered values for 30 days by default (configurable with the [bold]withheld_days[/bold] setting).
-    After that, it retains only the row count. For dbt models and SQL queries, the node records the row count
-    but not the values. Rows that a step or command removes in its own code are not listed.
+    Information about removed rows is stored only on the node that wrote the table, and partners cannot
+    request it. The node retains the filtered values for 30 days, which you can change with the
+    `withheld_days` setting. After that, it retains only the number of removed rows.
+
+    For dbt models and SQL queries, the node records the number of removed rows but not their values. Rows
+    that a step or command removes in its own code are not listed.
     """
     from comity.node.signing.known_names import known_names
 

@@ -110,22 +110,33 @@ EndorsementsArgument = Annotated[
     list[Path] | None,
     argument(
         "[ENDORSEMENT]...",
-        "Supporting files: certificates, revocation lists, Intel collateral, or tpm2_quote output.",
+        "Additional files needed to verify the evidence: certificates, certificate revocation lists,"
+        " Intel's signed verification data (collateral), or other files written by the `tpm2_quote` tool.",
     ),
 ]
 FileArgument = Annotated[
     Path,
-    argument("FILE", "The attestation report, quote, or document, in binary, hex, or base64 format."),
+    argument(
+        "FILE",
+        "The attestation evidence that the hardware produced, in binary, hex, or base64 format. Vendors"
+        " call this a report, quote, or document.",
+    ),
 ]
 MomentOption = Annotated[
     str, option("TIME", "Verify as of this UTC time. Defaults to the current time.", "--at")
 ]
 RootOption = Annotated[
-    list[Path] | None, option("FILE", "An additional root certificate to trust. May be repeated.")
+    list[Path] | None,
+    option(
+        "FILE",
+        "An additional root certificate to trust. For TPM evidence, use this option to trust the TPM"
+        " manufacturer's CA. May be repeated.",
+    ),
 ]
 FirmwareOption = Annotated[
     list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version. May be repeated.")
 ]
+NonceOption = Annotated[str | None, option("HEX", "Nonce that the evidence must contain.")]
 
 
 @command(
@@ -135,14 +146,14 @@ FirmwareOption = Annotated[
     "comity evidence check quote.dat collateral.json --at 2025-06-20",
     "comity evidence check quote.msg quote.sig quote.pcrs ak.pub ek.der --root maker.pem",
     statuses=(
-        "[bold]Exit status:[/bold] 0 every check allows at least tier 1; 1 a check failed (tier 0); 2"
-        " invalid option or file."
+        "[bold]Exit status:[/bold] 0 if the evidence supports trust tier 1 or higher, 1 if a check failed"
+        " (tier 0), or 2 if an option or file is invalid."
     ),
 )
 def check(
     file: FileArgument,
     endorsements: EndorsementsArgument = None,
-    nonce: Annotated[str | None, option("HEX", "Nonce that the evidence must contain.")] = None,
+    nonce: NonceOption = None,
     moment: MomentOption = "",
     root: RootOption = None,
     firmware: FirmwareOption = None,
@@ -150,18 +161,22 @@ def check(
 ) -> None:
     """Verify hardware attestation evidence, and show the highest trust tier it supports.
 
-    The command accepts TPM, AMD SEV-SNP, Azure, Intel TDX, and AWS Nitro evidence. It prints one line per
-    check, with the highest tier that the check allows. The overall tier is the lowest of these. The command
-    does not need a node and does not download anything. Unless a check results in tier 0, it also prints the
-    platform and firmware values to pass to `comity reference publish`.
+    The command accepts TPM, AMD SEV-SNP, Azure, Intel TDX, and AWS Nitro evidence. It runs several checks,
+    and prints the highest trust tier that each check allows. The overall tier is the lowest of those tiers.
+    If the overall tier is 1 or higher, the command also prints the platform and firmware values to pass to
+    `comity reference publish`. It does not need a node and does not download anything.
 
-    Pass supporting files in any order. AMD SEV-SNP requires the VCEK or VLEK certificate and AMD's
-    certificate chain, and Azure's JSON evidence requires AMD's certificate chain. AMD's revocation list is
-    optional. Intel TDX is limited to tier 2 unless you pass Intel's collateral. AWS Nitro needs no supporting
-    files, but you must use --at for a document that is more than three hours old.
+    Pass supporting files after the evidence file, in any order. AMD SEV-SNP evidence needs the certificate of
+    the key that signed it (which AMD calls the VCEK or VLEK) and AMD's certificate chain. JSON evidence from
+    Azure needs AMD's certificate chain. AMD's certificate revocation list is optional.
 
-    For a message from `tpm2_quote`, also pass its signature and register values, the key from
-    `tpm2_readpublic -o`, and the endorsement certificate. Use --root to trust the TPM manufacturer's CA.
+    Intel TDX evidence is limited to tier 2 unless you also pass Intel's signed verification data, which Intel
+    calls collateral. AWS Nitro evidence needs no supporting files, but if it is more than three hours old,
+    you must use --at to verify it as of an earlier time.
+
+    For TPM evidence, pass the three files that the `tpm2_quote` tool writes: the message first, and then the
+    signature and the register values. Also pass the public key file from `tpm2_readpublic -o`, and the
+    certificate that the manufacturer issued for the TPM (its endorsement certificate).
     """
     from comity.attestation.evidence import nitro
     from comity.attestation.evidence.verdict import (

@@ -25,9 +25,9 @@ def publish_owner_policy(
         list[str],
         option(
             "CLASS=MODE",
-            "Consent mode for a data class, or for all other classes with `*`. MODE is `live` (each use"
-            " requires your organization's vote) or `standing:DAYS` (consent is granted in advance for that"
-            " many days). May be repeated.",
+            "How your organization consents to the use of a data class. Use `*` as CLASS to match all"
+            " classes that you don't list. MODE is `live` (each use requires your organization's vote) or"
+            " `standing:DAYS` (consent is granted in advance for that many days). May be repeated.",
         ),
     ],
     rules: Annotated[
@@ -38,8 +38,9 @@ def publish_owner_policy(
 ) -> None:
     """Publish how your organization consents to the use of data that it owns.
 
-    Only the most recent owner policy applies. A data class that is not listed or covered by `*` defaults to
-    `live`, which means that each use requires your organization's vote.
+    Each owner policy that you publish replaces the previous one. If no --consent option matches a data class,
+    either by name or with `*`, that class uses the `live` mode, in which each use of the data requires your
+    organization's vote.
     """
     from comity.node.signing.known_names import known_names
     from comity.node.signing.publications import owner_policy_record, owner_rules_warnings

@@ -48,8 +48,8 @@ MembersOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "A member's card (public identity file), so that patterns for that member's assets are recognized."
-        " The member does not need to have joined yet. May be repeated.",
+        "An organization's public identity file (card.toml). Asset patterns that refer to this organization"
+        " are then accepted, even if it has not joined the coalition yet. May be repeated.",
         "--card",
     ),
 ]
@@ -62,7 +62,11 @@ _TaxonomyOption = Annotated[
 _DbtOption = Annotated[
     Path | None,
     option(
-        "PATH", "A dbt project to compare with the policy. Pass its directory or its manifest.json.", "--dbt"
+        "PATH",
+        "A dbt project to compare with the policy's data classes and columns. Pass its directory or its"
+        " manifest.json. The project is assumed to belong to your organization or, if Comity cannot"
+        " determine your organization, to the one in the first --card option.",
+        "--dbt",
     ),
 ]
 _ProjectOption = Annotated[
@@ -97,9 +101,11 @@ def template(
     """Generate a starter taxonomy, policy, and rules file, with explanatory comments.
 
     With --dagster or --scripts, the command proposes rules based on your project, as `comity init` does. If
-    the directory already contains a policy, it prints the missing entries instead, such as those for new
-    assets. Without either option, it writes an example for a coalition. See docs/rules.md for more example
-    rules.
+    DIR already contains a policy, the command instead prints the entries that the policy is missing, such as
+    entries for new assets.
+
+    Without --dagster or --scripts, the command writes a generic example policy for a coalition. See
+    docs/rules.md for more example rules.
     """
     if scripts is not None and (dagster is not None or not scripts.is_dir()):
         raise ConfigError("--scripts must be an existing directory, and cannot be used with --dagster.")
@@ -164,13 +170,13 @@ def lint_policy(
     Errors prevent the policy from being accepted (exit status 1). Warnings flag rules that probably don't do
     what the author intended, and entries that never apply (exit status 1 only with --strict).
 
-    Asset patterns are checked against the members of your coalition, any cards you pass, and (if the node is
-    running) the assets known to the node. With --dbt, data classes and columns are also compared with a dbt
-    project. The project is assumed to belong to your organization or, if that is unknown, to the member in
-    the first card.
+    The command checks that asset patterns refer to members of your coalition, or to organizations that you
+    add with --card. If the node is running, it also checks the patterns against the node's known assets.
 
-    With --dagster, the command loads every code location and reports stale entries, likely renames,
-    unclassified assets, and undecided columns. No node is needed, so you can run this in CI with --strict.
+    With --dagster, the command loads every code location and compares its assets with the policy. It reports
+    policy entries that match no asset, assets that seem to have been renamed, assets that still need to be
+    classified, and export columns that the policy neither allows nor withholds. No node is needed, so you can
+    run this in CI with --strict.
     """
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
@@ -426,8 +432,8 @@ def publish(
         list[Path] | None,
         argument(
             "POLICY...",
-            "Write a draft from these policy files instead of publishing. List every policy, because any"
-            " that you omit is removed.",
+            "Instead of publishing, write a draft coalition configuration that contains these policy files."
+            " The draft replaces all existing policies, so list every policy that you want to keep.",
         ),
     ] = None,
     policy: Annotated[
@@ -446,13 +452,17 @@ def publish(
 ) -> None:
     """Validate the project's policy, show what will change, and activate it.
 
-    The command reads comity/policy.toml and publishes it in your organization's own coalition, leaving other
-    policies unchanged. It rejects a class that is not referenced anywhere else, and asks for confirmation if
-    an asset would lose a protection. With --coalition NAME, it reads comity/NAME/policy.toml if that file
-    exists, and sends the change to your partners as a proposal.
+    The command publishes comity/policy.toml in your organization's single-member coalition, leaving other
+    policies unchanged. To catch typos, it rejects a policy that uses a class that is not referenced anywhere
+    else. If the change would remove a protection from an asset, the command asks for confirmation.
 
-    If you pass policy files as arguments, the command only writes a draft of the next configuration version
-    (epoch) to a file. Once any partners have signed the draft, activate it with `comity coalition join`.
+    To change the policy of a coalition that you share with partners, pass `--coalition NAME`. The command
+    then reads comity/NAME/policy.toml if that file exists, and sends the change to your partners as a
+    proposal.
+
+    If you pass policy files as arguments, nothing is activated. Instead, the command writes a draft of the
+    next configuration version (epoch) to a file. If the coalition has other members, have them sign the
+    draft. Then activate it with `comity coalition join`.
     """
     if not files:
         from comity.node.cli.rules.policy_publishing import publish_project
@@ -482,7 +492,8 @@ def review(
         bool,
         flag(
             "--check",
-            "Report without making changes. Exits with status 1 if anything is undecided or unclassified.",
+            "Print a report without changing the policy. Exits with status 1 if any column or asset still"
+            " needs to be reviewed.",
         ),
     ] = False,
     yes: Annotated[
@@ -496,14 +507,19 @@ def review(
 ) -> None:
     """Choose which columns each export may contain, then update and publish the policy.
 
-    The command shows each undecided column with its sources, a summary of its values, and a suggested action.
-    It prompts once per export, and also asks about assets that look like exports but have no policy entry. An
-    export's columns are known only after it has run, but a run that was stopped or ran in audit mode is
-    enough. In a coalition with partners, the change is sent to them as a proposal.
+    A column is undecided if its export's policy entry neither allows nor withholds it. The command shows each
+    undecided column with its upstream columns, a summary of its values, and a suggested action. It prompts
+    once per export, and also asks about assets that look like exports but have no policy entry.
 
-    The command also lists unclassified assets, and exports that are shadowed by an earlier policy entry. An
-    asset is unclassified if it has personal columns, has no downstream readers, and matches only `internal`
-    wildcard entries. --yes does not classify these assets for you.
+    Run each export once before you review it, so that Comity can detect its columns. It is enough to run it
+    in audit mode, or to start a run that Comity stops. If the coalition includes partners, the updated policy
+    is sent to them as a proposal.
+
+    The command also lists exports whose policy entry never applies because an earlier entry matches first.
+
+    In addition, the command lists unclassified assets, which might be exports that you have overlooked. An
+    asset is unclassified if it contains PII columns, no other asset reads it, and it matches only wildcard
+    entries with the data class `internal`. You must classify these assets yourself, even if you pass --yes.
     """
     from comity.node.cli.rules.policy_review import review_project
 

@@ -23,15 +23,31 @@ RootOption = Annotated[
     list[Path] | None,
     option(
         "FILE",
-        "A root certificate to trust in addition to those of AMD, Intel, and AWS, such as a TPM"
-        " manufacturer's root.",
+        "An additional root certificate to trust, such as a TPM manufacturer's. The root certificates of"
+        " AMD, Intel, and AWS are already trusted.",
     ),
 ]
 ImageOption = Annotated[
     list[str] | None,
     option(
         "DIGEST",
-        "Digest of a container image that must be recorded in a measurement register on these platforms.",
+        "Digest of a container image to require on the machines that --platform identifies. A machine's"
+        " attestation hardware must have recorded this digest in one of its registers.",
+    ),
+]
+PlatformOption = Annotated[
+    list[str] | None,
+    option(
+        "HEX",
+        "Digest that identifies the software that a trusted machine boots, as printed by `comity"
+        " evidence check`.",
+    ),
+]
+FromIntentOption = Annotated[
+    str,
+    option(
+        "INTENT",
+        "Publish the software, platform, and firmware measurements that a step reported in this intent.",
     ),
 ]
 
@@ -55,14 +71,11 @@ def publish_reference(
     lock: Annotated[
         list[str] | None, option("HEX", "Digest of a lock file. If omitted, any lock file is accepted.")
     ] = None,
-    from_intent: Annotated[
-        str,
-        option("INTENT", "Copy the software, platform, and firmware values from this intent's evidence."),
-    ] = "",
+    from_intent: FromIntentOption = "",
     kind: Annotated[
         Hardware | None, flag("--type", "Type of attestation hardware that the machines use.")
     ] = None,
-    platform: Annotated[list[str] | None, option("HEX", "Digest of a machine's boot measurements.")] = None,
+    platform: PlatformOption = None,
     firmware: Annotated[list[str] | None, option("NAME:N.N", "Minimum acceptable firmware version.")] = None,
     image: ImageOption = None,
     root: RootOption = None,
@@ -71,8 +84,9 @@ def publish_reference(
 ) -> None:
     """Publish measurements of the code, packages, and machines that your organization trusts.
 
-    These reference values take effect only if the coalition lists your organization as a publisher.
-    Publishing a new record does not withdraw older ones. Each remains valid until it expires.
+    Reference values are the expected hashes that members compare with a step's measurements to determine its
+    trust tier. Your values take effect only if the coalition's configuration lists your organization as a
+    publisher. Publishing new values does not replace earlier ones, which remain valid until they expire.
     """
     from comity.node.signing.reference_values import (
         Machines,
@@ -117,17 +131,25 @@ def publish_reference(
 def endorse(
     at: SigningOptions,
     file: Annotated[
-        Path, argument("FILE", "A file containing certificates, a revocation list, or Intel collateral.")
+        Path,
+        argument(
+            "FILE",
+            "A file from the hardware vendor that contains certificates, a certificate revocation list, or"
+            " Intel's signed verification data (collateral).",
+        ),
     ],
-    kind: Annotated[Hardware, flag("--type", "Type of evidence that the file applies to.")],
+    kind: Annotated[Hardware, flag("--type", "Type of attestation hardware that the file applies to.")],
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
-    """Publish a hardware vendor's endorsement file so that members can verify evidence offline.
+    """Publish a hardware vendor's certificates so that members can verify attestation evidence offline.
 
-    The file is trusted because of the vendor's signature, not yours. A request can use up to 16 such files,
-    published by the requesting organization or by the coalition's publishers. Files that its evidence
-    requires are selected first, followed by the most recent ones.
+    Members trust the published file because the hardware vendor signed it, not because you published it.
+
+    Up to 16 vendor files can be used to verify one step's attestation evidence. They must have been published
+    by the step's own organization, or by a member that the coalition trusts to publish reference values. If
+    more than 16 are available, Comity selects the files that the evidence requires first, and then the most
+    recent ones.
     """
     from comity.node.signing.reference_values import endorsement_record
 

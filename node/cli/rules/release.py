@@ -73,7 +73,8 @@ VersionOption = Annotated[
     str,
     option(
         "ID",
-        "For releases with each_version: the version's ID, or a prefix of it. Skips the confirmation prompt.",
+        "If the policy requires each version to be approved separately, the ID (or ID prefix) of the"
+        " version to act on. Skips the confirmation prompt.",
         "--version",
     ),
 ]
@@ -81,12 +82,18 @@ PartitionOption = Annotated[
     str | None,
     option(
         "KEY",
-        "For releases with each_version: the partition to act on. Defaults to all waiting partitions.",
+        "If the policy requires each version to be approved separately, the partition to act on. Defaults"
+        " to all partitions that are awaiting approval.",
         "--partition",
     ),
 ]
 YesOption = Annotated[
-    bool, flag("--yes", "For releases with each_version: sign for the latest versions without prompting.")
+    bool,
+    flag(
+        "--yes",
+        "If the policy requires each version to be approved separately, act on the latest versions without"
+        " prompting for confirmation.",
+    ),
 ]
 
 
@@ -103,16 +110,16 @@ def approve(
         str,
         argument(
             "ASSET",
-            "Asset to release. Prefix another member's asset with its member name, as in"
-            " institute.example/pooled.",
+            "Asset to release. Prefix a partner's asset with the partner's domain, as in"
+            " institute.example/report.",
         ),
     ],
     to: Annotated[
         str,
         option(
             "MEMBER",
-            "Member that may receive copies, or '*' for every member that the policy allows. For a version"
-            " that is awaiting approval, defaults to the recipients it is waiting for.",
+            "Member that may receive copies, or '*' for every member that the policy allows. When you"
+            " approve a single version, defaults to the members that are waiting to receive it.",
         ),
     ] = "",
     key: KeyOption = None,
@@ -125,15 +132,18 @@ def approve(
 ) -> None:
     """Allow a member to receive copies of an asset's existing and future versions.
 
-    If a release in the policy requires approval from an authority class, someone in that class approves with
-    their own key. An organization that owns part of the data approves with its organization key. The approval
-    lasts until it expires or is withdrawn, and existing copies are not removed afterward.
+    If the policy requires approval from someone with a certain authority class, that person runs this command
+    with --key and --credential. To approve on behalf of an organization that owns part of the data, omit
+    --key, so that the command signs with the organization key. An approval lasts until it expires or is
+    withdrawn. Copies that partners have already received are not removed at that point.
 
-    If the release sets each_version, a person in the writer's organization must approve each version
-    separately. By default, the command selects the latest waiting version of each partition, and lists those
-    versions before signing. To inspect the rows first, use `comity release show`.
+    If the policy sets `each_version` for the release, a person in the organization that wrote the asset must
+    approve each version separately. By default, the command selects each partition's latest version that is
+    awaiting approval, and lists those versions before signing. To inspect the rows first, use `comity release
+    show`.
 
-    If the approval has no effect on the latest version, the command explains why and exits with status 1.
+    If your approval does not count toward releasing the latest version, for example because you don't have
+    the required authority class, the command explains why and exits with status 1.
     """
     from comity.attestation.machines.releasing import version_agreement
     from comity.node.signing.hand import now
@@ -244,8 +254,9 @@ def decline(
 ) -> None:
     """Decline to release a version that is awaiting approval.
 
-    This applies to releases that set each_version. All approvals of the version become invalid, and the store
-    no longer retains it. Newer versions still wait for approval as usual.
+    Use this command when the policy requires each version to be approved separately (`each_version`).
+    Declining a version cancels any approvals that it has already received, and the version is no longer
+    retained in storage. Newer versions still wait for approval as usual.
     """
     from comity.attestation.machines.releasing import version_decline
     from comity.node.signing.asking import require_reason
@@ -364,13 +375,23 @@ def withdraw(
     show_lines(done, at.as_json, f"{author.member} withdrew {short(record)}.")
 
 
-@command(app, "list", "comity release list", "comity release list --json", in_each=True)
+@command(
+    app,
+    "list",
+    "comity release list",
+    "comity release list --json",
+    in_each=True,
+    option_help={
+        "outcome": ("Only show releases with this status: `approved`, `waiting`, `declined`, or `outdated`."),
+        "member": "Only show releases for which this member is the recipient.",
+    },
+)
 def list_releases(at: ListOptions) -> None:
     """List release approvals, and the copies that are awaiting approval.
 
-    A copy is waiting if the policy releases one of your assets to a partner, but a required authority class
-    or another owner of the data has not approved it yet. For releases that set each_version, each version is
-    listed until it has been copied.
+    A copy has the status `waiting` if the policy allows a partner to receive one of your assets, but a
+    required approver or another owner of the data has not approved the release yet. If the policy requires
+    each version to be approved separately, each version is listed until it has been copied to the partner.
     """
     page = page_of(at, "releases")
     show_listed(

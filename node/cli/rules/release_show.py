@@ -37,8 +37,9 @@ def show_result(
     version. The rows are shown only to a person in the writer's organization who is allowed to approve the
     result, and the node records every view.
 
-    The node reads the file from a directory listed under `data` in the `results` section of node.toml, or
-    from its own storage if the asset is shared.
+    To display a result, the node must be able to read its data file. For an asset shared with `comity share`,
+    the node reads its own copy. For other assets, add the file's directory to the `data` setting in the
+    `results` section of node.toml.
     """
     from comity.attestation.authority.authoring import NO_SALT
     from comity.node.client.look_forms import LOOKED

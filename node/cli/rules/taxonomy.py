@@ -18,7 +18,7 @@ def check(
 ) -> None:
     """Validate a taxonomy file and list the authority classes it defines.
 
-    Errors include the file, line, and key.
+    Each error message shows the file, line, and TOML key that caused it.
     """
     from comity.node.coalition.epoch_view import classes_of
     from comity.node.coalition.governance_files import read_taxonomy

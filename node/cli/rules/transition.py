@@ -33,9 +33,10 @@ KindOption = Annotated[
     Literal["waive", "release", "trust", "cross"],
     flag(
         "--type",
-        "Type of transition. `waive` is the same as `comity waive`, and is stored as `release`. `trust`"
-        " allows a lower trust tier. `cross` allows the outputs to be imported into a coalition that"
-        " you are not a member of.",
+        "What to allow. Use `waive` to give up your right to consent to uses of the outputs, as `comity"
+        " waive` does (`release` is a synonym, and is the name stored in the record). Use `trust` to let a"
+        " step with a lower trust tier process your data. Use `cross` to let the outputs be imported into a"
+        " coalition that you are not a member of.",
     ),
 ]
 MinTierOption = Annotated[
@@ -50,7 +51,11 @@ MinTierOption = Annotated[
 ]
 AssetOption = Annotated[
     str,
-    option("PATTERN", "Outputs that the transition applies to, prefixed with the member that writes them."),
+    option(
+        "PATTERN",
+        "Output assets that the statement applies to. Start the pattern with the domain of the member that"
+        " writes them, as in institute.example/report.",
+    ),
 ]
 
 
@@ -77,12 +82,13 @@ def publish_transition(
 ) -> None:
     """Sign a transition, which relaxes your control over outputs derived from your data.
 
-    By default, the owner of an input also owns every output derived from it. A transition lets you waive your
-    consent right over specific outputs, allow a lower trust tier, or allow a transfer to another coalition.
-    It is signed with your organization's key.
+    By default, the owner of an input also owns every output derived from it. A transition is a statement,
+    signed with your organization key, that relaxes your control over specific outputs. It can waive your
+    right to consent to their use, allow a step with a lower trust tier to produce them, or allow them to be
+    transferred to another coalition.
 
-    If all owners of an input waive their rights over an output, that output no longer inherits the input's
-    column classes.
+    An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
+    waive their rights over the output, the output no longer inherits that input's classes.
     """
     from comity.node.signing.hand import is_id
     from comity.node.signing.known_names import known_names
@@ -128,9 +134,25 @@ def publish_transition(
     deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
-@command(app, "list", "comity transition list", "comity transition list --json", in_each=True)
+@command(
+    app,
+    "list",
+    "comity transition list",
+    "comity transition list --json",
+    in_each=True,
+    option_help={
+        "outcome": (
+            "Only show entries with this status: `active`, `not yet valid`, `expired`, `revoked`, or"
+            " `suspended`."
+        ),
+        "person": (
+            "Filter by person or agent. This filter matches nothing in this list, because its entries are"
+            " signed by organizations."
+        ),
+    },
+)
 def list_transitions(at: ListOptions) -> None:
-    """List the transitions stored on the local node, with their owners, outputs, and status."""
+    """List the owners' consent waivers, trust downgrades, and transfer permissions stored on this node."""
     show_listed(
         page_of(at, "transitions"),
         at,
@@ -156,15 +178,15 @@ def withdraw_transition(
         str,
         argument(
             "TRANSITION",
-            "A transition file, or the ID of a transition on the local node (a prefix of at least 6"
-            " characters is enough).",
+            "The statement to withdraw. Pass its ID from `comity transition list` (a prefix of at least 6"
+            " characters is enough), or a file that contains the signed statement.",
         ),
     ],
     out: OutOption = None,
 ) -> None:
-    """Withdraw a transition, signing with your organization's key.
+    """Withdraw a consent waiver, trust downgrade, or transfer permission, using your organization key.
 
-    Past decisions that relied on the transition remain valid.
+    Past decisions that relied on the withdrawn statement remain valid.
     """
     from comity.node.client import NodeError
     from comity.node.signing.credentials import sign_revocation

@@ -23,7 +23,11 @@ def waive(
     at: SigningOptions,
     asset: Annotated[
         str,
-        option("PATTERN", "Outputs that the waiver applies to, prefixed with the member that writes them."),
+        option(
+            "PATTERN",
+            "Output assets that the waiver applies to. Start the pattern with the domain of the member that"
+            " writes them, as in institute.example/report.",
+        ),
     ],
     purpose: Annotated[
         str, option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose.")
@@ -34,7 +38,8 @@ def waive(
 ) -> None:
     """Waive your consent right over outputs derived from your data.
 
-    If all owners of an input waive their rights over an output, that output no longer inherits the input's
-    column classes. To list or withdraw waivers, use `comity transition`.
+    An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
+    waive their rights over the output, the output no longer inherits that input's classes. To list or
+    withdraw waivers, use `comity transition`.
     """
     unwrap(publish_transition)(at, asset, purpose=purpose, days=days, strict=strict, out=out)

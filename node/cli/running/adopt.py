@@ -48,17 +48,18 @@ def adopt(
         str, option("MODULE", "Module that contains the Dagster definitions.", "--module", "-m")
     ] = "",
     purpose: Annotated[
-        str, option("NAME", "Purpose to use if neither the definitions nor the node specifies one.")
+        str,
+        option("NAME", "Purpose to use if none is set in the Dagster definitions or the node's settings."),
     ] = "",
     credential: RunCredentialOption = "",
     wait: Annotated[int, number(0, 3_600, "Maximum time to wait for the decision.", metavar="SECONDS")] = 60,
 ) -> None:
     """Register existing data in the lineage so that governed steps can read it.
 
-    Run this once in a project whose data predates Comity. It covers the project's tables, their partitions,
-    and the external assets that the project reads. Their current contents are listed in one signed statement,
-    which the coalition votes on like any other step. No data is modified or rematerialized, and versions that
-    already have lineage are left unchanged.
+    Run this command once in a project that already had data before you enabled Comity. It registers the
+    project's tables, their partitions, and the external assets that the project reads. The command describes
+    their current contents in one signed statement, which the members vote on as they would on a step. No data
+    is modified or rematerialized, and versions that already have lineage are left unchanged.
 
     Set DAGSTER_HOME to the same value that your runs use, so that Comity can find the existing partitions.
     """

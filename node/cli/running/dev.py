@@ -67,8 +67,8 @@ UnboundOption = Annotated[
     Literal["refuse", "allow"],
     typer.Option(
         help=(
-            "Set to `allow` to let steps read data that doesn't match its record, and store data without a"
-            " record."
+            "How to handle data that Comity cannot match to a materialization record. With `allow`, steps"
+            " can read data that differs from its record, and can write data without a record."
         )
     ),
 ]
@@ -95,16 +95,18 @@ def dev(
 ) -> None:
     """Try Comity locally with a disposable three-member coalition. Press Ctrl-C to stop it.
 
-    The command creates node directories for three organizations (first.dev.test, second.dev.test, and
-    third.dev.test), and a coalition with a taxonomy and a policy that governs every asset. It starts a node
-    for each organization, issues each node a credential, and suggests commands to try. All other commands
-    work with these node directories. For example, set COMITY_HOME=DIR/first.
+    The command creates a coalition of three organizations (first.dev.test, second.dev.test, and
+    third.dev.test), with a taxonomy and a policy that governs every asset. It starts a node for each
+    organization, issues each node a credential, and suggests commands to try. To run any other command
+    against one of these nodes, set COMITY_HOME to its node directory, such as DIR/first.
 
     With --dagster, the first member governs an existing project. Your code is not modified, because a
-    generated code location imports your definitions. Each step requests a permit from the three nodes. Data
-    is stored in the dev directory, including data that the project's default io_manager would normally write
-    elsewhere. Resources under other keys still write to their usual locations. Unless you pass --once or
-    --materialize, the Dagster webserver and daemon run on 127.0.0.1.
+    generated code location imports your definitions. Each step requests a permit from the three nodes. Unless
+    you pass --once or --materialize, the command also starts the Dagster webserver and daemon on 127.0.0.1.
+
+    With --dagster, assets that use the project's default `io_manager` resource are stored in the directory
+    that `comity dev` creates, instead of in their usual location. All other resources, including other IO
+    managers, still write to their usual locations.
 
     Do not use this coalition for anything real. All three keys are stored in one directory under one user, so
     anyone who can read it can act as all three members, and the members are not protected from each other.

@@ -47,10 +47,9 @@ Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecRepo
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
 
 _STATUSES: Final = (
-    "[bold]Exit status:[/bold] If the command started, its own status, or 128 plus the number of the signal"
-    f" that terminated it; {NEGATIVE} if an output was not committed. If the command did not start:"
-    f" {NEGATIVE} refused; {USAGE} invalid option, file, or setting; {UNREACHABLE} node unreachable;"
-    f" {DEFERRED} not decided yet."
+    f"[bold]Exit status:[/bold] If Comity does not start your command, it exits with status {NEGATIVE} if the"
+    f" step was refused, {USAGE} if an option, file, or setting is invalid, {UNREACHABLE} if the node is"
+    f" unreachable, or {DEFERRED} if the decision is still pending."
 )
 _OUTPUT_LABELS: Final = {
     "promoted": "committed",
@@ -102,18 +101,24 @@ def exec_process(
 ) -> None:
     """Run a command under a permit, and record lineage for its outputs.
 
-    The intent file declares the command's outputs, inputs, and purpose. The command starts once the intent is
-    permitted, the inputs are verified, and the start is recorded. It receives the locations of its inputs and
-    outputs in the environment variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED describes
-    what the permit allows.
+    Declare your command's outputs, inputs, and purpose in the file that you pass to --intent. Comity obtains
+    a permit, verifies the inputs, and records that the step is starting. It then runs your command.
 
-    If the command exits with status 0, Comity reads each output back and checks it against the permit. An
-    output that passes replaces the previous version, and its records are stored alongside it. An output that
-    fails is discarded, and the reason is recorded. If the command exits with any other status, nothing is
-    replaced.
+    Your command receives the path of each input and output in an environment variable named
+    `COMITY_INPUT_<NAME>` or `COMITY_OUTPUT_<NAME>`. The COMITY_PERMITTED variable contains JSON that
+    describes what each output may contain.
 
-    Signals are forwarded to the command. Comity's own messages go to stderr. With --json, the report goes to
-    stdout, and the command's output is redirected to stderr.
+    If your command exits with status 0, Comity checks each output against the permit. An output that passes
+    the check is committed: it replaces the previous version, and its signed records are stored alongside it.
+    An output that fails the check is discarded, and the reason is recorded. If your command exits with any
+    other status, no outputs are committed.
+
+    Comity forwards signals to your command, and writes its own messages to stderr. With --json, Comity prints
+    a JSON report to stdout and redirects your command's output to stderr.
+
+    Once your command has run, `comity exec` exits with your command's exit status. If a signal terminated
+    your command, the status is 128 plus the signal number. If your command succeeded but Comity could not
+    commit one of its outputs, the status is 1.
     """
     document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
     process = _load_process()

@@ -62,8 +62,8 @@ SelectOption = Annotated[
     list[str] | None,
     option(
         "ASSET",
-        "An asset in the job to materialize, such as `released`. Defaults to all assets in the job. May be"
-        " repeated.",
+        "An asset to materialize from the job, such as `partner_export`. Defaults to all assets in the job."
+        " May be repeated.",
         "--select",
     ),
 ]
@@ -95,7 +95,10 @@ LocationOption = Annotated[
     ),
 ]
 RepositoryOption = Annotated[
-    str, option("NAME", "Repository that contains the job, within that code location.", "--repository")
+    str,
+    option(
+        "NAME", "Dagster repository that contains the job, within the job's code location.", "--repository"
+    ),
 ]
 MinutesOption = Annotated[
     int,
@@ -141,8 +144,9 @@ def launch(  # options of a command
 ) -> None:
     """Launch a Dagster run, authorized by a single-use launch ticket that you sign.
 
-    The ticket is stored in the run's tags. It is bound to the first run that uses it, so copying it does not
-    let anyone launch another run. If you pass the credential as a file, the command does not need a node.
+    The launch ticket is stored in the run's tags. Only the first run that presents the ticket can use it, so
+    no one can launch another run by copying it. If you pass the credential as a file, the command does not
+    need a node.
 
     With --wait, the command exits with status 1 if the run did not succeed. It exits with status 75 if the
     run did not finish in time, for example because it is paused.

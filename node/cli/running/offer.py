@@ -66,8 +66,9 @@ Values = Annotated[
     list[str] | None,
     option(
         "NAME:YOURS=THEIRS",
-        "Map one of your column values to the agreed value, as in sex:F=female. Leave THEIRS empty to treat"
-        " the value as missing. May be repeated.",
+        "Map a value in your table (YOURS) to the value that the coalition uses (THEIRS) in the column"
+        " NAME. For example, sex:F=female maps F to female. Leave THEIRS empty to treat the value as"
+        " missing. May be repeated.",
         "--value",
     ),
 ]
@@ -75,7 +76,8 @@ Lacks = Annotated[
     list[str] | None,
     option(
         "NAME",
-        "A column in the table definition that you don't want to offer or don't have. May be repeated.",
+        "A column that the coalition's policy defines for this table, but that you don't have or don't want"
+        " to offer. May be repeated.",
         "--without",
     ),
 ]
@@ -91,14 +93,20 @@ TimeZone = Annotated[
     ),
 ]
 MakesCut = Annotated[
-    bool, flag("--cut", "Create a data cut: rows added later are excluded until you offer the table again.")
+    bool,
+    flag(
+        "--cut",
+        "Offer only the rows that exist now (a data cut). Rows added later are excluded until you offer the"
+        " table again.",
+    ),
 ]
 LetGo = Annotated[
     str,
     option(
         "QUERY",
-        "For approvers: release the aggregates for this query that were withheld because they could be"
-        " compared with earlier responses.",
+        "As an approver, send the aggregates that the node withheld from its response to this query. The"
+        " node withheld them because comparing them with earlier responses could reveal information about"
+        " individuals.",
         "--release-withheld",
         "--let-go",
     ),
@@ -115,8 +123,8 @@ NameOption = Annotated[
     str,
     option(
         "TABLE",
-        "Name of the table in the coalition's policy. Defaults to the policy's only table, or otherwise"
-        " to the name of the source.",
+        "Name of the table in the coalition's policy. If the policy defines only one table, defaults to"
+        " that table. Otherwise, defaults to the name of the file or asset that you offer.",
         "--as",
     ),
 ]
@@ -125,8 +133,8 @@ PerDayOption = Annotated[
     number(
         0,
         1_000_000,
-        "Maximum number of queries per member per day. Use this to set a lower limit than the table"
-        " definition allows.",
+        "Maximum number of queries per member per day. Use this to set a lower limit than the coalition's"
+        " policy allows.",
     ),
 ]
 _AGGREGATE_LABELS: Final = {"counts of rows": "row counts", "counts of persons": "counts of people"}
@@ -147,7 +155,8 @@ LeastGroupOption = Annotated[
     number(
         0,
         1_000_000,
-        "Minimum group size. Use this to set a higher minimum than the table definition requires.",
+        "Minimum number of people in a group. Use this to set a higher minimum than the coalition's policy"
+        " requires.",
         "--min-group-size",
         "--least-group",
     ),
@@ -156,8 +165,9 @@ AcceptLossOption = Annotated[
     str,
     option(
         "TABLE",
-        "Resume normal responses for this table after the node has lost its history of earlier"
-        " responses. This decision is recorded.",
+        "Resume exact responses for this table after the node has lost its history of earlier responses."
+        " The node uses that history to stop requesters from singling out individuals by comparing results,"
+        " so it restricts its responses until you accept the loss. Your decision is recorded.",
     ),
 ]
 ApprovalOption = Annotated[
@@ -207,12 +217,14 @@ def offer(
 ) -> None:
     """Offer a table for your coalition's pooled queries, or list offers and queries.
 
-    The node checks the table against the coalition's table definition and reports any mismatches. Rows are
-    never sent to partners. Only counts and sums that cover enough people are sent. A new offer replaces the
-    previous one, including all of its options. If you omit SOURCE, the command lists your offers and the
-    queries that the node has received.
+    The node checks your table against the definition in the coalition's policy, and reports any mismatches.
+    Partners never receive rows. They receive only counts and sums, and only for groups that contain enough
+    people.
 
-    The node must be running, with the `tables` and `duckdb` extras installed.
+    Offering a table again replaces the previous offer, so repeat any options that you want to keep. If you
+    omit SOURCE, the command lists your offers and the queries that the node has received.
+
+    The node must be running, with Comity's `tables` and `duckdb` pip extras installed.
     """
     from comity.node.client import NodeClient
     from comity.node.client.pool_forms import OfferForm

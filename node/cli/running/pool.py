@@ -67,7 +67,8 @@ DescribeOption = Annotated[
     str,
     option(
         "TABLE",
-        'Generate descriptive statistics (a "Table 1") for this table instead of running a SELECT.',
+        "Instead of running a SELECT statement, generate descriptive statistics for this table, like the"
+        ' "Table 1" of a clinical study.',
         "--describe",
     ),
 ]
@@ -79,6 +80,23 @@ ColumnsOption = Annotated[
         "--columns",
     ),
 ]
+ByOption = Annotated[
+    str,
+    option(
+        "KEY",
+        "With --describe: the column to group by. The coalition's policy must list it as one of the"
+        " table's keys.",
+        "--by",
+    ),
+]
+PartialOption = Annotated[
+    bool,
+    flag(
+        "--partial",
+        "Combine the available responses even if some sites have not responded. Because data is"
+        " missing, none of the resulting aggregates is exact.",
+    ),
+]
 
 
 @command(
@@ -88,13 +106,16 @@ ColumnsOption = Annotated[
     "comity pool --describe visits --by sex --out table1.csv",
     'comity pool "SELECT ward, count(DISTINCT patient_id) AS patients, avg(days) FROM visits GROUP BY ALL"',
     'comity pool "SELECT sex, median(days) FROM visits GROUP BY sex" --out days.csv --proof days.proof',
-    statuses=f"{STATUSES} If a site's response or a quorum is missing, the status is {DEFERRED}.",
+    statuses=(
+        f"{STATUSES} The command exits with status {DEFERRED} if a site has not responded yet or a quorum is"
+        " unavailable."
+    ),
 )
 def pool(
     at: CommonOptions,
     sql: Annotated[str, argument("SQL", "A single SELECT statement that queries one offered table.")] = "",
     describe: DescribeOption = "",
-    by: Annotated[str, option("KEY", "With --describe: the key column to group by.", "--by")] = "",
+    by: ByOption = "",
     columns: ColumnsOption = None,
     tables: Annotated[
         bool, flag("--tables", "List the available tables, their columns, and the sites that offer them.")
@@ -105,14 +126,7 @@ def pool(
     sites: Annotated[
         list[str] | None, option("MEMBERS", "Comma-separated list of sites to query. Defaults to all sites.")
     ] = None,
-    partial: Annotated[
-        bool,
-        flag(
-            "--partial",
-            "Pool the available responses even if some sites have not responded. In that case, none of the"
-            " aggregates is exact.",
-        ),
-    ] = False,
+    partial: PartialOption = False,
     by_site: Annotated[bool, flag("--by-site", "Also show the aggregates for each site.")] = False,
     out: Annotated[
         Path | None, option("FILE", "Write the result to this CSV or Parquet file.", "--out")
@@ -120,7 +134,12 @@ def pool(
     proof: ProofOption = None,
     asset: AssetOption = "",
     purpose: Annotated[
-        str, option("NAME", "Purpose of the query. Defaults to the node's or the coalition's purpose.")
+        str,
+        option(
+            "NAME",
+            "Purpose of the query, such as research. Defaults to the purpose configured for the node or the"
+            " coalition.",
+        ),
     ] = "",
     wait: WaitOption = 0,
     credential: RunCredentialOption = "",
@@ -128,11 +147,13 @@ def pool(
 ) -> None:
     """Send a query to every site that offers a table, and pool their responses.
 
-    Sites send only counts and sums that cover enough people. An incomplete count is shown as a range. If a
-    site's entire response is missing, the command reports that site and does not show a result. Rerun the
-    command to collect any responses that have arrived in the meantime.
+    Sites send only counts and sums, and withhold any that are based on too few people. If a site withholds
+    part of a count, the total is shown as a range. If a site has not responded at all, the command reports
+    that site and does not show a result. Rerun the command to collect any responses that have arrived in the
+    meantime.
 
-    Every member of the coalition can read your SQL. This command requires the `tables` and `duckdb` extras.
+    Every member of the coalition can read your SQL. This command requires Comity's `tables` and `duckdb` pip
+    extras.
     """
     from comity.node.client import pool_client
 

@@ -40,9 +40,9 @@ def start(
 ) -> None:
     """Start a preview, in which runs write their own asset versions separately from production.
 
-    The command issues a credential for the node's key. The credential grants no rights in production and
-    expires automatically. It is used by runs that set the environment variable COMITY_PREVIEW=NAME, and by
-    Dagster+ branch deployments.
+    The command issues a preview credential to your node. The credential grants no rights in production and
+    expires automatically. Runs use this credential if the COMITY_PREVIEW environment variable is set to the
+    preview's name. Dagster+ branch deployments also use it.
     """
     from comity.node.signing.counterparts import hands_of
     from comity.node.signing.credentials import CredentialOptions, sign_credential
@@ -82,11 +82,11 @@ def accept(
         int, number(1, 3_650, "Number of days for which this code may run in production.", "--days")
     ] = 90,
 ) -> None:
-    """Mark a preview as passed by publishing its code measurement and the versions it wrote.
+    """Mark a preview as passed by publishing the hash of its code and the asset versions it wrote.
 
-    A policy can then restrict production to code that has passed a preview. Production permits reference this
-    statement as evidence. The command fails if anything in the preview is undecided, was not materialized, or
-    was invalidated.
+    A policy can require code to pass a preview before it runs in production. Permits for production steps
+    then cite the statement that this command signs. The command fails if any of the preview's steps is still
+    waiting for a decision, or if any of its outputs was not materialized or was invalidated.
     """
     from comity.node.signing.previews import passed_preview, realm_named
     from comity.node.signing.reference_values import publisher_warnings, reference_record
@@ -114,9 +114,10 @@ def end(
         list[Path] | None,
         option(
             "DIR",
-            "A production data directory whose preview data should be deleted: the `base` of a"
-            " GovernedFilesIOManager, the directory of a DuckDB database, or an output directory of `comity"
-            " exec`. May be repeated.",
+            "A data directory from which to delete the preview's data. Pass the directory that you use in"
+            " production: the `base` directory of a GovernedFilesIOManager, the directory that contains a"
+            " DuckDB database, or an output directory of `comity exec`. Production data is not deleted. May"
+            " be repeated.",
         ),
     ] = None,
     yes: Annotated[bool, flag("--yes", "Skip the confirmation prompt.")] = False,

@@ -37,7 +37,12 @@ COLUMNS_SHOWN_MAX: Final = 20
 def share(
     at: CommonOptions,
     asset: Annotated[
-        str, argument("ASSET", "One of your organization's assets. Its step must return a table.")
+        str,
+        argument(
+            "ASSET",
+            "The asset to share. It must belong to your organization, and the step that produces it must"
+            " return a table.",
+        ),
     ] = "",
     to: Annotated[
         list[str] | None,
@@ -53,11 +58,14 @@ def share(
 
     Sharing starts with the asset's next version. From then on, the node stores the asset's rows and serves
     them to any recipient's step that has a permit. The policy's release and approval requirements still
-    apply. Sharing an asset again adds recipients, who can immediately fetch the versions that the node
-    already stores. If you omit ASSET, the command lists the existing shares.
+    apply.
 
-    With --to, recipients need your consent to pass the data, or anything derived from it, on to other
-    members. Their nodes enforce this. Sharing the asset again without --to lifts the restriction.
+    To add recipients to a shared asset, run the command again. New recipients can immediately fetch the
+    versions that the node already stores. To list the existing shares, omit ASSET.
+
+    If you choose specific recipients with --to, they need your consent before they send the data, or anything
+    derived from it, to other members. The recipients' own nodes enforce this restriction. To lift it, share
+    the asset again without --to.
 
     The node must be running.
     """

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, ParamSpec, cast
+from typing import Annotated, Any, Final, ParamSpec, cast, get_args
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -47,6 +48,7 @@ def command(
     statuses: str = STATUSES,
     in_each: bool = False,
     former: str = "",
+    option_help: Mapping[str, str] | None = None,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Add a command to a group. Errors of the command become a message and an exit status.
 
@@ -55,11 +57,12 @@ def command(
         statuses: what its exit status says, for its help.
         in_each: whether the command answers people for each coalition, if several could be meant.
         former: an earlier name of the command. It still works, but is not listed in help.
+        option_help: command-specific help for shared options, keyed by the name of the field in `at`.
     """
     listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def add(function: Callable[P, None]) -> Callable[P, None]:
-        run = _with_options_and_errors(_in_each(function) if in_each else function)
+        run = _with_options_and_errors(_in_each(function) if in_each else function, option_help or {})
         epilog = f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}"
         group.command(name, cls=_CommandWithAliases, epilog=epilog)(run)
         if former:
@@ -229,11 +232,20 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
     return cast("Callable[P, None]", run)
 
 
-def _with_options_and_errors(command: Callable[P, None]) -> Callable[P, None]:
+def _replace_help(parameter: inspect.Parameter, text: str) -> inspect.Parameter:
+    """Return a copy of a shared option with a different help text."""
+    value_type, shared = get_args(parameter.annotation)
+    declaration = copy.copy(shared)
+    declaration.help = text
+    return parameter.replace(annotation=cast("Any", Annotated)[value_type, declaration])
+
+
+def _with_options_and_errors(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
     """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
     function: Callable[..., None] = command
     none = (None, dict[str, inspect.Parameter]())
     shared, options = _SHARED.get(str(function.__annotations__.get("at")), none)
+    options = options | {name: _replace_help(options[name], text) for name, text in option_help.items()}
 
     @functools.wraps(function)
     def run(**given: Any) -> None:

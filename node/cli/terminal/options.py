@@ -72,8 +72,9 @@ OrganizationKeyOption = Annotated[
         envvar="COMITY_ORGANIZATION_KEY",
         show_envvar=False,
         help=(
-            "The organization key, as a file path or a pkcs11: or command: URI. Defaults to"
-            " COMITY_ORGANIZATION_KEY if set, otherwise the key file or URI saved in the node directory."
+            "The organization key to sign with. Pass a file path, or a URI that starts with `pkcs11:`"
+            " (hardware token) or `command:` (signing program). Defaults to COMITY_ORGANIZATION_KEY if set,"
+            " otherwise the key file or URI saved in the node directory."
         ),
     ),
 ]
@@ -85,9 +86,10 @@ NewOrganizationKeyOption = Annotated[
         envvar="COMITY_ORGANIZATION_KEY",
         show_envvar=False,
         help=(
-            "Use an organization key stored outside the node directory. If you pass a file path that does"
-            " not exist, a new key is created there. If you pass a pkcs11: or command: URI, it is saved for"
-            " later commands (see `comity key show --help`). Defaults to COMITY_ORGANIZATION_KEY."
+            "Use an organization key stored outside the node directory. Pass a file path, or a URI that"
+            " starts with `pkcs11:` (hardware token) or `command:` (signing program). If the file does not"
+            " exist, a new key is created there. A URI is saved for later commands to use. For the URI"
+            " syntax, see `comity key show --help`. Defaults to COMITY_ORGANIZATION_KEY."
         ),
     ),
 ]
@@ -100,13 +102,14 @@ PassphraseOption = Annotated[
     ),
 ]
 OutOption = Annotated[
-    Path | None, option("FILE", "Write the signed record to this file instead of publishing it.", "--out")
+    Path | None,
+    option("FILE", "Write the signed record to this file instead of submitting it to the node.", "--out"),
 ]
 StrictOption = Annotated[
     bool, flag("--strict", "Treat warnings as errors: exit with status 2 without signing anything.")
 ]
 ForceOption = Annotated[bool, flag("--force", "Overwrite the output file if it already exists.")]
-DaysOption = Annotated[int, number(1, 3_650, "Number of days until the record expires.", "--days")]
+DaysOption = Annotated[int, number(1, 3_650, "Number of days until the signed statement expires.", "--days")]
 NodeDaysOption = Annotated[
     int, number(1, 3_650, "Number of days until the node's certificate expires.", "--days")
 ]
@@ -127,14 +130,14 @@ VersionArgument = Annotated[
         "ASSET",
         "An asset name, or the ID of a materialization record (a prefix of at least 6 characters is"
         " enough). For a partner's asset, include the partner's domain, as in"
-        " clinic-north.example/released.",
+        " clinic-north.example/partner_export.",
     ),
 ]
 VersionPartitionOption = Annotated[
     str | None, option("KEY", "The partition key, if the asset has more than one partition.", "--partition")
 ]
 PersonKeyOption = Annotated[
-    Path, option("FILE", "Private key file to sign with (your own or the agent's).", "--key")
+    Path, option("FILE", "Private key file of the person or agent who is signing.", "--key")
 ]
 PersonCredentialOption = Annotated[
     str,
@@ -224,35 +227,20 @@ class ListOptions(CommonOptions):
         str,
         option(
             "TIME",
-            "Only show entries before this time, or before the pagination cursor printed with the previous"
-            " page.",
+            "Only show entries before this time. To get the next page of a long list, pass the cursor printed"
+            " at the end of the previous page instead of a time.",
         ),
     ] = ""
     asset: Annotated[str, option("PATTERN", "Only show entries for assets that match this pattern.")] = ""
     data_class: Annotated[
-        str,
-        option(
-            "CLASS",
-            "Only show entries for this data class, or credentials with this authority class. Decisions are"
-            " matched on the classes that their assets had when the decision was made.",
-            "--class",
-        ),
+        str, option("CLASS", "Only show entries for assets with this data class.", "--class")
     ] = ""
-    outcome: Annotated[
-        str,
-        option(
-            "STATUS",
-            "Only show entries with this status (as displayed in the list) or outcome (execute, restrict,"
-            " defer, or refuse). For a partner's intent that has not been decided yet, your organization's"
-            " vote is used as the outcome.",
-        ),
-    ] = ""
+    outcome: Annotated[str, option("STATUS", "Only show entries with this status.")] = ""
     person: Annotated[
         str,
         option(
             "NAME",
-            "Only show entries for this person or agent, such as operator/me, including entries they"
-            " approved.",
+            "Only show entries that were requested or approved by this person or agent, such as operator/me.",
         ),
     ] = ""
     member: Annotated[str, option("DOMAIN", "Only show entries for this member.")] = ""
