@@ -103,7 +103,9 @@ def _usage(parameter: Any) -> str:
         name = str(parameter.metavar or parameter.name.upper())
         if name.startswith("["):
             return name
-        return (name if parameter.required else f"[{name}]") + ("" if parameter.nargs == 1 else "...")
+        return (name if parameter.required else f"[{name}]") + (
+            "" if parameter.nargs == 1 or name.endswith("...") else "..."
+        )
     names = ", ".join([*parameter.opts[:1], *parameter.secondary_opts[:1]])
     if parameter.is_flag:
         return names
