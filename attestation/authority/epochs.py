@@ -396,8 +396,8 @@ def _require_no_needless_signature(
     if _needless_signing_key(record, old, new) is not None:
         raise VerificationError(
             "epoch_wrong",
-            "the epoch has an unnecessary signature; it may contain only the signatures required to approve"
-            " it",
+            "the epoch has an unnecessary signature; its signer is not a member, or has also signed with"
+            " another key",
             record.id,
         )
 

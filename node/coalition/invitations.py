@@ -97,8 +97,8 @@ class Invitations:
         if not folder.has_command or key in self._served:
             raise Refused(
                 "not_found",
-                "No running command is waiting for this invitation. An invitation stays open only while the"
-                " command that created it is running.",
+                "No running command is waiting for this invitation. The node opens an invitation only once,"
+                " and only while the command that created it is running.",
                 404,
                 "comity coalition invite",
             )

@@ -114,7 +114,7 @@ class Site:
                 raise offers.refused(
                     failure_of(done)
                     or f"The response history for {form.table} is intact, so there is no loss to accept."
-                    " Use --accept-loss only to reset a history that has been lost."
+                    " Use --accept-loss only if the history is lost, is full, or no longer matches the table."
                 )
             own_form = (await service.call(offers.data_behind, core, self.home, offer)).form
             cut = await service.call(core.clock.now) if own_form.cut else 0

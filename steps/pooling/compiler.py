@@ -479,8 +479,8 @@ class _Compiler:
         column = key_or_measure(self._terms, name)
         if not column.measure:
             raise QuestionError(
-                f"{name} is a key, not a measure, so the table definition does not allow aggregating its"
-                " values. Group by it and use count(*) instead."
+                f"{name} is a key, not a measure, so queries cannot compute statistics such as its sum or"
+                " median. Group by it and use count(*) instead."
             )
         return column
 

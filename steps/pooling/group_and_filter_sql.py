@@ -95,8 +95,8 @@ class _Key:
         if len(columns) != 1:
             names = " and ".join(column.name for column in columns[:_NAMED_MAX]) or "none"
             raise QuestionError(
-                f"Each {what} must reference exactly one key, but this one references {names}. Keys are the"
-                f" columns that the table definition allows you to group by. {instead}"
+                f"Each {what} must reference exactly one key or measure (a column that the table definition"
+                f" allows you to group by or aggregate), but this one references {names}. {instead}"
             )
         self._column, self._sql = columns[0], quoted(columns[0].name)
 

@@ -276,8 +276,8 @@ def withdraw(
 ) -> None:
     """Withdraw your code review or authorship statement.
 
-    If you signed statements for several assets at once by passing a pattern, withdrawing one of them
-    withdraws them all, in every coalition. Past decisions remain valid, but no new work can start under a
+    The statement is withdrawn in every coalition, together with any other statements that the same command
+    signed for the same asset name or pattern. Past decisions remain valid, but no new work can start under a
     permit that required the review.
     """
     from comity.node.signing.code_reviews import take_back

@@ -88,9 +88,9 @@ def show_decision(
         flag(
             "--trace",
             "Re-evaluate every vote and show what it was based on: credentials, attestation evidence,"
-            " approvals, the request's trust score (weight), rules, inputs, and any records that count"
-            " against the request, such as revocations. With this option, you can also pass the ID of an"
-            " undecided intent or a single vote.",
+            " approvals, the request's confidence score (weight), rules, inputs, and any records that"
+            " count against the request, such as revocations. With this option, you can also pass the ID of"
+            " an undecided intent or a single vote.",
             former="--working",
         ),
     ] = False,

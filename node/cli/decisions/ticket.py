@@ -89,8 +89,8 @@ def ticket(
 ) -> None:
     """Authorize a run by signing a launch ticket with your own key.
 
-    To authorize a run that is paused because no one has authorized it yet, omit --out. The command sends the
-    ticket to the node, and the run resumes under your credential.
+    To authorize a run that is paused because no one has authorized it yet, pass its ID with --run and omit
+    --out. The command sends the ticket to the node, and the run resumes under your credential.
 
     With --out, the ticket is written to a file, which your pipeline can present to the node when it requests
     permits for the run's steps. If you also pass the credential as a file, the command does not need a node.

@@ -401,7 +401,8 @@ def succeed(
 
     The new coalition has the same name, taxonomy, and policies as the old one, and its first configuration
     version (epoch) references the old coalition's final version. Members sign and join it like any new
-    coalition. Their existing asset versions can then be imported into the new coalition.
+    coalition. If a member keeps its node directory, its existing asset versions are transferred to the new
+    coalition automatically when a step reads them.
 
     If you join the new coalition with a new node directory, run `comity adopt` to register your current data
     again. Keep the old node directory, because bundles exported from it can still be verified with the old

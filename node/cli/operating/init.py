@@ -74,7 +74,8 @@ def init(
     The command inspects the Dagster project in the current directory or, if there is none, any scripts that
     use `comity.step`. It does not run assets or read any rows. The command then writes a suggested policy to
     the project's `comity` directory and activates that policy. If the directory already contains a policy,
-    that policy is used unchanged. With --closed, the suggested policy exports only allowlisted columns.
+    that policy is used unchanged. In an interactive terminal, the suggested policy is closed by default,
+    which means that exports contain only allowlisted columns.
 
     The suggested policy treats an asset as an export if Comity's IO manager publishes it to partners, or if
     the name of the asset, its group, or its IO manager contains a word such as `export`. Assets that the

@@ -72,9 +72,10 @@ def publish(
 
     The node signs a verification report and sends it to every member.
 
-    With --file, the command compares a data file with the version's materialization record, and publishes a
-    successful verification if they match. If they differ, the command exits with status 1. Because the file
-    might simply belong to a different version, the mismatch is published only if you also pass --failed.
+    With --file, the command compares a data file with the version's materialization record. If they match, it
+    publishes a successful verification. If they differ, it publishes nothing and exits with status 1, because
+    the file might simply belong to a different version. If you also pass --failed, the command publishes a
+    failed verification in either case.
 
     A report of a failed verification takes effect if it comes from the version's writer, one of its owners,
     or a member that a policy authorizes to report on others' data (an observer). The version can then no

@@ -108,17 +108,19 @@ def exec_process(
     `COMITY_INPUT_<NAME>` or `COMITY_OUTPUT_<NAME>`. The COMITY_PERMITTED variable contains JSON that
     describes what each output may contain.
 
-    If your command exits with status 0, Comity checks each output against the permit. An output that passes
-    the check is committed: it replaces the previous version, and its signed records are stored alongside it.
-    An output that fails the check is discarded, and the reason is recorded. If your command exits with any
-    other status, no outputs are committed.
+    If your command exits with status 0, Comity applies the permit to each output. By default, it removes any
+    data that the permit does not allow from a table. It then commits the output, which replaces the previous
+    version, and stores the signed records alongside it. An output that still does not comply with the permit
+    is discarded, and the reason is recorded. If your command exits with any other status, no outputs are
+    committed.
 
     Comity forwards signals to your command, and writes its own messages to stderr. With --json, Comity prints
     a JSON report to stdout and redirects your command's output to stderr.
 
     Once your command has run, `comity exec` exits with your command's exit status. If a signal terminated
     your command, the status is 128 plus the signal number. If your command succeeded but Comity could not
-    commit one of its outputs, the status is 1.
+    commit one of its outputs, the status is 1, or 75 if the outputs need a new decision that is still
+    pending.
     """
     document = _read_intent_file(intent, command, wait, run, credential, ticket, at)
     process = _load_process()

@@ -165,9 +165,10 @@ AcceptLossOption = Annotated[
     str,
     option(
         "TABLE",
-        "Resume exact responses for this table after the node has lost its history of earlier responses."
-        " The node uses that history to stop requesters from singling out individuals by comparing results,"
-        " so it restricts its responses until you accept the loss. Your decision is recorded.",
+        "Resume normal responses for this table if the node's history of earlier responses is lost, is full,"
+        " or no longer matches the table. The node uses that history to stop requesters from singling out"
+        " individuals by comparing results, so it restricts its responses until you accept the loss. Your"
+        " decision is recorded.",
     ),
 ]
 ApprovalOption = Annotated[

@@ -93,7 +93,7 @@ PartialOption = Annotated[
     bool,
     flag(
         "--partial",
-        "Combine the available responses even if some sites have not responded. Because data is"
+        "Combine the available responses even if some sites have not responded. If a site's response is"
         " missing, none of the resulting aggregates is exact.",
     ),
 ]
