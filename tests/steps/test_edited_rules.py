@@ -66,7 +66,7 @@ def test_an_edit_stops_only_the_steps_that_it_restricts_until_it_is_published(no
     edit(line='drop = ["days"]')
     make("patients", code_root=".")
     assert "comity/policy.toml has unpublished changes" in caplog.text
-    with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`$"):
+    with pytest.raises(comity.StepRefused, match=r"would: drop days\. Run `comity policy publish`\.$"):
         copy("patients", "partner_export", code_root=".")
     assert "drop days" in north.says("why", "partner_export", "--coalition", "home")
     refused_at = int(time.time())
