@@ -280,7 +280,9 @@ def wanted_statuses(status: Collection[str] | None) -> tuple[str, ...] | None:
         return None
     wanted = tuple(sorted(set(status)))
     if len(wanted) > STATUSES_MAX:
-        raise LocalProtocolError(f"the query has {len(wanted)} statuses, but the limit is {STATUSES_MAX}")
+        raise LocalProtocolError(
+            f"the query filters on {len(wanted)} statuses, but the limit is {STATUSES_MAX}"
+        )
     return wanted
 
 

@@ -423,7 +423,7 @@ def _refuse_letter(file: _File, settings: CsvSettings) -> NoReturn:
         raise FileFormatError(problem, "Set `encoding` to the file's encoding.", "encoding")
     if len(text) - len(text.encode("ascii", "ignore")) > 2 * text.count(_LOST):
         raise FileFormatError(
-            problem, "Most other characters are valid UTF-8, so this one is corrupted. Correct the value."
+            problem, "The file is otherwise mostly valid UTF-8, so this character is corrupted. Fix it."
         )
     raise FileFormatError(
         problem,

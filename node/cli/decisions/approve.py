@@ -175,7 +175,7 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
     counts = {(row["key"], row["credential"]) for row in helps}
     if (key, credential) in counts:
         raise ConfigError(
-            "This key already has a valid approval for the intent. Withdraw the approval with --withdraw"
+            "You have already approved this intent with this key. Withdraw the approval with --withdraw"
             " before you decline."
         )
 

@@ -115,7 +115,7 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
         record = comity("record", "show", made[0]["actuation"], "--home", home.path, "--json").json
         assert record["body"]["pseudonym_keys"] == [key_id(key).hex()]
         words = ("--asset", "released/a", "--purpose", "care", "--home", home.path)
-        assert "pseudonymize id for this purpose" in comity("intent", "explain", *words).output
+        assert "replace id with a purpose-specific pseudonym" in comity("intent", "explain", *words).output
         # Another purpose has other pseudonyms, and the next version follows the list.
         withdraw(home, place)
         assert make(home, stores["a"], "released/a", before(), "care").success
