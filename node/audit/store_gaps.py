@@ -60,7 +60,8 @@ class Coverage(msgspec.Struct, kw_only=True):
         """The result in one sentence."""
         if self.missing_count:
             return f"Records are missing from this node's store. Number of findings: {self.missing_count}."
-        own = f"The node has all of its own records{' from the reporting period' if is_short else ''}"
+        period = " from the reporting period" if is_short else ""
+        own = f"The node checked its store and found that none of its signed records{period} are missing"
         if self.unasked:
             return f"{own}, but it could not check the votes of {', '.join(self.unasked)}."
         others = " It also has every intent that other members report voting on." if self.votes else ""

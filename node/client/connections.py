@@ -90,7 +90,8 @@ class UnixAddress:
                 )
             return NodeNotRunningError(
                 f"No Comity node is listening on {self.path}.",
-                hint=f"Start the node with `comity node start --home {self.path.parent}`.",
+                hint="Start the node with this command, adding --detach to run it in the background:"
+                f" `comity node start --home {self.path.parent}`.",
             )
         if isinstance(exc, TimeoutError):
             return NodeTimeoutError(

@@ -136,9 +136,10 @@ def personal_kept(
     problem = f"The export's allowlist includes personal data: {stated}."
     text = (
         f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
-        f" following to the policy entry for {name_of(permitted)}, extending any existing list:"
-        f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} Then"
-        " run `comity policy publish`."
+        f" following to the policy entry for {name_of(permitted)}:"
+        f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
+        " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
+        f' `{quote(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
     )
     if permitted.export is not None:
         for coalition in permitted.export.shared_in:

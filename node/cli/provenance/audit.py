@@ -205,7 +205,11 @@ def _say_written(out: Path, writer: Writer, verdict: Verdict, *, as_json: bool) 
                 "The HTML page and tables do not identify anyone, but the bundles contain people's names"
                 " and the reasons they entered."
             )
-        console.print("Anyone can verify the report without a node:", f"  comity verify {word(out)}")
+        console.print(
+            "Anyone can verify the report without a node. To confirm who issued it, an auditor should add"
+            " --fingerprint with the fingerprint that `comity coalition show` prints:",
+            f"  comity verify {word(out)}",
+        )
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
     findings = {**coverage_value(verdict.coverage), **verdict.value(), "headline": headline.value()}

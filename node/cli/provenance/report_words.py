@@ -68,11 +68,11 @@ def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline
             out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
 
 
-def say_coverage(out: Console, audit: Audit, verdict: Verdict | None) -> None:
+def say_coverage(out: Console, audit: Audit, verdict: Verdict | None, *, indent: str = "") -> None:
     """Print the node's word, except for the part that a verdict has stated or corrected."""
     coverage = verdict.coverage if verdict else audit.coverage
     if verdict is None or not (coverage.missing_count or verdict.has_losses):
-        out.print(coverage.in_words(is_short=bool(audit.log and audit.log.after)))
+        out.print(indent + coverage.in_words(is_short=bool(audit.log and audit.log.after)))
     if not verdict:
         for gap in (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
             out.print(f"  {gap}")

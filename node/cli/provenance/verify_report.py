@@ -214,7 +214,7 @@ def _say_checked(out: Console, checked: CheckedReport) -> None:
         )
     if checked.verdict is None or not (checked.verdict.coverage.missing_count or checked.verdict.has_losses):
         out.print(f"According to {checked.audit.member} (unconfirmed):")
-        say_coverage(out, checked.audit, checked.verdict)
+        say_coverage(out, checked.audit, checked.verdict, indent="  ")
     for note in checked.notes:
         out.print(f"Note: {note}.")
     for row in checked.left_out[:SAID_MAX]:

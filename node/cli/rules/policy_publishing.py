@@ -262,7 +262,7 @@ def _say_changes(
         out.print(
             change.asset,
             *(f"  added: {text}" for text in change.gained),
-            *(f"  removed: {text}" for text in change.lost),
+            *(f"  will no longer {text}" for text in change.lost),
         )
     if staying:
         out.print(f"These policies are unchanged: {', '.join(staying)}.")

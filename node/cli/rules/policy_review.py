@@ -390,9 +390,10 @@ def _say_rest(out: Console, reviews: list[_Review], exports: Exports) -> None:
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided or exports.unclassified:
         out.print(
-            "If an undecided or unclassified asset no longer exists, add an exact entry for it above the"
-            f' wildcard entries, containing only data_class = "{RETIRED}" and keep = []. Then publish the'
-            " policy."
+            "If you have deleted an asset from your project but this command still reports it, mark it as"
+            " retired: add an exact entry for it above the wildcard entries, containing only"
+            f' data_class = "{RETIRED}" and keep = []. Then publish the policy. This does not apply to'
+            " assets that still exist."
         )
     if undecided:
         out.print(f"Undecided: {first_of(undecided)}. A closed export omits undecided columns.")

@@ -87,7 +87,10 @@ def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeC
     with pytest.raises(NodeNotRunningError) as raised:
         client.submit_step(FORM)
     assert str(home / "node.sock") in raised.value.message
-    assert raised.value.hint == f"Start the node with `comity node start --home {home}`."
+    assert raised.value.hint == (
+        "Start the node with this command, adding --detach to run it in the background:"
+        f" `comity node start --home {home}`."
+    )
     assert raised.value.code == "node_not_running"
     # A socket that a killed node left behind is the same.
     with socket.socket(socket.AF_UNIX) as left:
