@@ -168,7 +168,7 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
     # Nothing of production is touched, and a function that stores data by itself does not run.
     assert not list((project / "production").iterdir())
     assert "Step sent is running on a development machine, but its function could overwrite" in errors(first)
-    assert "names_stay, from the rule names (columns name)" in comity("why", "released").output
+    assert "names_stay (columns name), from the rule names" in comity("why", "released").output
 
     # As people run one asset in a notebook.
     @dg.asset

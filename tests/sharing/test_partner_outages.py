@@ -69,7 +69,7 @@ def test_stopped_share_is_reported_before_a_step_fails(here, caplog):
     assert "stopped sharing" in wait_until_unavailable(study)
     assert "stopped sharing" in caplog.text
     assert f"{RELEASED} is no longer shared with you" in study.institute.says("share")
-    assert "has not shared it" in run_project(study)
+    assert "does not share" in run_project(study)
 
 
 def test_asset_that_was_never_listed_gets_a_stand_in(here, caplog):

@@ -467,5 +467,5 @@ def test_a_shared_asset_needs_an_entry_under_a_closed_policy(here):
     study = shared_study(here, 'closed = ["outgoing"]\n' + policy({"*/**": "internal"}), shares=False)
     study.release(asset="stays")
     assert "policy review --coalition study" in study.north.says("share", "stays")
-    assert "looks like an export" in str(refusal(study.release, asset="stays"))
+    assert "appears to be an export" in str(refusal(study.release, asset="stays"))
     assert study.kept() == []

@@ -156,7 +156,7 @@ def test_definitions_load_after_a_stop_and_while_either_node_is_down(here, tmp_p
     by_hand = [dg.AssetSpec([NORTH, "released"], metadata={"comity/asset": RELEASED})]
     assert read(study, partners=by_hand).equals(table())
     study.north.comity("share", "released", "--stop")
-    assert "has not shared it" in read(study, resources=own)[0]
+    assert "does not share" in read(study, resources=own)[0]
     for member in (study.north, study.institute):
         member.stop()
         assert [spec.metadata["comity/shared"] for spec in partner_assets(study.institute.home)] == [True]

@@ -220,10 +220,10 @@ def test_a_permit_that_changed_while_it_expired_is_not_used(node: FakeNode) -> N
 def test_a_step_that_the_node_cannot_ask_for_is_retried_only_if_an_input_may_still_be_made(
     node: FakeNode, status: int, code: str, outcome: str, retries: int
 ) -> None:
-    node.otherwise = raising(status, code, "something is missing", "make it first")
+    node.otherwise = raising(status, code, "Something is missing.", "Make it first.")
     result = materialize(node, asset())
     text, metadata = failure(result, "released")
-    assert text == "Comity: Cannot request a permit for step released: something is missing (make it first)"
+    assert text == "Comity: Cannot request a permit for step released: Something is missing. Make it first."
     assert (metadata["comity/causes"][0]["code"], metadata["comity/outcome"]) == (code, outcome)
     assert sum(event.is_step_up_for_retry for event in result.all_events) == retries
     assert [form.codes for form in node.said("/v1/refusals", RefusalForm)] == [[code]]
