@@ -18,6 +18,8 @@ from houses import environment
 
 ROOT = Path(__file__).parents[1]
 EXAMPLES = ROOT / "examples"
+# A named group starts early, so that no worker is left waiting for these tests at the end.
+pytestmark = pytest.mark.xdist_group("examples")
 
 
 @contextmanager
