@@ -450,7 +450,8 @@ def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[An
         return f"expected {wanted}"
     if not isinstance(exc, msgspec.ValidationError):
         # The error of an address says how to write it.
-        return str(exc) if wanted in str(exc) else f"{str(exc).removesuffix('.')}; expected {wanted}"
+        repeats = wanted in str(exc) or str(exc).rpartition("; expected ")[2] in wanted
+        return str(exc) if repeats else f"{str(exc).removesuffix('.')}; expected {wanted}"
     near = difflib.get_close_matches(str(value), [name for name in choices if isinstance(name, str)], n=1)
     # The schema's message about a pattern does not help people.
     return f"expected {wanted}, got {value!r:.{_SHOWN_MAX}}" + (f"; did you mean {near[0]}?" if near else "")

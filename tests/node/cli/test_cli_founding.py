@@ -90,7 +90,7 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
         "*/patients  health",
         "inst: quasi_identifier, time: plain, status: plain",
         "survival_study",
-        "Message for rule quasi-identifiers: Columns by which somebody could be recognised are left out.",
+        "Message for rule quasi-identifiers: Columns that could identify an individual are withheld.",
     ):
         assert words in text, words
     assert "when {" not in text

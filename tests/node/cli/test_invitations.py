@@ -487,7 +487,7 @@ def test_named_founders_found_nothing_unless_all_agree(town: Town, monkeypatch: 
         "your own": [right, *named(clinic)],
         "more than once": [right, *named(north)],
         "lowercase": [right, "--member=a.example,b.example"],
-        "at most 12": [right, *(f"--member=m{number}.example" for number in range(11))],
+        "up to 12": [right, *(f"--member=m{number}.example" for number in range(11))],
     }.items():
         assert problem in comity(*invite, *options, "--home", clinic.path, status=2).errors
 

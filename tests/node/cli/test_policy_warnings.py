@@ -189,7 +189,7 @@ def test_another_coalition_of_the_same_name_is_not_signed_in_a_home_that_has_one
     before = (place / "co.toml").read_bytes()
     for word in ("sign", "join"):
         said = comity("coalition", word, place / "co.toml", *north, status=2).errors
-        assert "This node already belongs to a different coalition" in said
+        assert "This node already belongs to another coalition named" in said
     assert (place / "co.toml").read_bytes() == before
 
 

@@ -82,7 +82,7 @@ async def test_why_names_who_approved_until_when_and_what_does_not_count(place: 
                 if "approved by" in line or "not currently valid" in line
             ]
             for name in ("one", "two"):
-                who = f"approved by spiffe://{SOUTH}/operator/{name}, {OFFICER} from {SOUTH}, "
+                who = f"approved by spiffe://{SOUTH}/operator/{name} ({OFFICER}) from {SOUTH}, "
                 (line,) = [number for number, each in enumerate(by) if each.startswith(who)]
                 assert by[line].endswith(f", valid until {when(ends[name])}")
                 because = [

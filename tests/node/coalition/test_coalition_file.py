@@ -191,7 +191,7 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
             f'id = "{NORTH}"',
             'id = "zzz.org"',
             "members",
-            f"{NORTH} is a member according to the epoch record",
+            f"{NORTH} is in the epoch record",
         ),
         (f'id = "{NORTH}"', 'id = "clinic-nort.example"', "members[0]", f"did you mean {NORTH}?"),
         (
@@ -216,7 +216,7 @@ def line_of(text: str, beginning: str, nth: int = 0) -> int:
         ),
         (TRANSPORT.hex(), "00" * 32, "members[0]", "certificate was issued for different keys"),
         (TRANSPORT.hex(), "00", "members[0].nodes[0].transport_key", "expected 64 lowercase hex digits"),
-        (f"/dns/{NORTH}/tcp/4001", "north", "members[0].nodes[0].addresses", "host:port"),
+        (f"/dns/{NORTH}/tcp/4001", "north", "members[0].nodes[0].addresses", "HOST:PORT"),
         ("[records]", "[recorded]", "recorded", "unknown key; did you mean records?"),
         ("policy = [", "policies = [", "records.policies", "unknown key; did you mean policy?"),
         ("policy = [", "taxonomy = [", "records.taxonomy", "a record of a different kind (policy)"),

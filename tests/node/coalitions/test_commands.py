@@ -273,7 +273,7 @@ def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     eventually(lambda: north.records("study", "permit"))
     answer = north.bridge.submit_step(form)
     assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
-    assert "== study ==\nThis coalition has no matching records" in north.says("why", answer.intent[:16])
+    assert "== study ==\nNo matching record in this coalition" in north.says("why", answer.intent[:16])
     (seen,) = eventually(institute.reader().intents)
     assert "from another coalition's data" in institute.says("intent", "show", seen["intent"])
     officer(north, "home")(answer.intent)

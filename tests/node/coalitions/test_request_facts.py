@@ -117,7 +117,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     # Letters are no table, so the records of the input have to tell.
     ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
     said = facts(north, "home", "letters")
-    assert said["Requester"] == f"The automated pipeline <automation/dagster> of {NORTH}."
+    assert said["Requester"] == f"The automated pipeline <automation/dagster> at {NORTH}."
     assert said["Data read"].startswith(patients)
     assert "<personal> columns that may be present: <name>." in said["Data written"]
     assert said["Withheld or masked"] == "Nothing would be withheld or masked."

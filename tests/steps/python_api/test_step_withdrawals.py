@@ -133,7 +133,7 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(here):
     north.comity("audit", "--out", "report", "--coalition", "study")
     command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
     page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
-    assert re.search(rf"{RELEASED} +2 +all members, .* +2 of 2 +2 of 2, according to {NORTH}", page)
+    assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, according to {NORTH}", page)
     rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
     assert sum(row["outcome"] == "deleted" for row in rows) == 6
     assert holding("report") == holding(north.home) == []
