@@ -467,7 +467,7 @@ def test_six_homes_found_a_coalition_with_three_commands_each(
     assert len(study_of(homes[5]).file.in_force) == 6
     wait_for(lambda: all(sees(homes[0], home) for home in homes[1:]))
     assert (
-        "has already been used"
+        "has already used the code"
         in comity("coalition", "join", codes[0], "--home", homes[1].path, status=1).errors
     )
 

@@ -383,7 +383,7 @@ async def test_whoever_is_on_duty_withdraws_an_intent_and_its_runs_learn_of_it(h
     intent = (await launch(house, "run-1", unit("pooled"))).steps[0].intent
     words = ("intent", "withdraw", intent[:12], "--home", house.home.path)
     said = await trio.to_thread.run_sync(lambda: comity(*words))
-    assert "published to all members" in said.output
+    assert "All members will be notified" in said.output
     stands = await standing(house, "run-1")
     assert stands.standing == "withdrawn"
     assert [cause.code for cause in stands.steps["pooled"].causes] == ["intent_revoked"]

@@ -59,7 +59,7 @@ async def test_all_three_say_how_far_a_log_is_witnessed(place):
         assert parse_note(note).is_signed_by(parse_verifier(log["key"]))
         (cosigned,) = (await checkpointed(houses[SOUTH]))["cosigned"]
         assert (cosigned["origin"], cosigned["size"]) == (log["origin"], size)
-        assert f"Log: {size} of {size} records are witnessed. Your organization's intents" in await typed(
+        assert f"Log: {size} of {size} records are witnessed Your organization's intents" in await typed(
             home, "node", "status"
         )
 

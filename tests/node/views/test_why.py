@@ -82,7 +82,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(house):
     assert each["work"][1]["record"] == said["actuation"]
     text = (await asked(house, f"{NORTH}/released", "--full")).output
     assert f"latest committed version known to this node is {said['actuation'][:16]}, generation 1" in text
-    assert "decided: restrict, " in text
+    assert "decided: restrict at " in text
     assert f"with one vote (quorum 1): {NORTH} restrict" in text
     assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
     assert f": permitted, and written at {when(each['work'][1]['at'])} by run run-1" in text
@@ -131,7 +131,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalForm(f"run-{code}", "report", ["report"], "no record", [code])
             await house.ask(partial(NodeClient.refused, form=form))
-            assert "register the existing data with `comity adopt`" in " ".join(
+            assert "register it with `comity adopt`" in " ".join(
                 (await asked(house, form.run)).output.split()
             )
 

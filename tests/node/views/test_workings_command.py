@@ -97,7 +97,7 @@ async def test_status_says_who_is_there_since_when_and_what_waits(place: Path) -
         answer = await submit(north, step("pooled", wait_s=0.0))
         await north.until(lambda status: [each["standing"] for each in status["waiting"]] == ["deferred"])
         text = (await run(north, "node", "status")).output
-        assert "needs approval from someone with the data-protection-officer authority class" in text
+        assert "requires approval from someone with the data-protection-officer authority class" in text
         assert answer.intent[:16] in text
         await south.end()
         said = await north.until(lambda status: status["reachable"] == 1)
