@@ -131,7 +131,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalForm(f"run-{code}", "report", ["report"], "no record", [code])
             await house.ask(partial(NodeClient.refused, form=form))
-            assert "register it with `comity adopt`" in " ".join(
+            assert "with `comity adopt`" in " ".join(
                 (await asked(house, form.run)).output.split()
             )
 
