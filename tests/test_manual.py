@@ -124,7 +124,9 @@ def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
     assert "absent" in build_site(copy)
 
 
-@pytest.mark.parametrize(("idle_builds", "failure"), [(1, None), (9, "These pages are missing from the built site: index.md")])
+@pytest.mark.parametrize(
+    ("idle_builds", "failure"), [(1, None), (9, "These pages are missing from the built site: index.md")]
+)
 def test_a_build_that_saw_no_page_is_repeated(tmp_path, monkeypatch, idle_builds, failure) -> None:
     generator = tmp_path / "generator"
     generator.write_text(

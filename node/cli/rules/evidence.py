@@ -222,7 +222,7 @@ def check(
         raise typer.Exit(NEGATIVE)
 
 
-def _require_endorsements(kind: str, paths: list[Path], contents: list[bytes]) -> None:
+def _require_endorsements(kind: Hardware, paths: list[Path], contents: list[bytes]) -> None:
     from comity.attestation.evidence.verifying import is_endorsement
 
     for path, data in zip(paths, contents, strict=True):

@@ -90,7 +90,9 @@ def see_a_result_wait(north: Member, version: str) -> None:
     north.bridge.refused(RefusalForm("study", "released", ["released"], cause.message, [cause.code]))
     for name in ("released", "study"):
         said = north.says("why", name)
-        assert said.count("comity release approve") == said.count("release approve --coalition study") == 1, said
+        assert said.count("comity release approve") == said.count("release approve --coalition study") == 1, (
+            said
+        )
 
     # Without declared columns, too, the facts name the columns that either coalition withholds.
     ask(north, OutputForm("released", reversible=True), run="bare")

@@ -131,9 +131,7 @@ async def test_what_the_bridge_refused_is_told_until_the_asset_is_made(
         for code in ("lineage_missing", "input_without_lineage"):
             form = RefusalForm(f"run-{code}", "report", ["report"], "no record", [code])
             await house.ask(partial(NodeClient.refused, form=form))
-            assert "with `comity adopt`" in " ".join(
-                (await asked(house, form.run)).output.split()
-            )
+            assert "with `comity adopt`" in " ".join((await asked(house, form.run)).output.split())
 
 
 async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
