@@ -22,6 +22,7 @@ from comity.node.api.access import BODY_BYTES_MAX
 from comity.node.api.operations import Content, Operation, Parameters
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Problem
+from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
 from comity.node.client.selections import LEFT_OUT, NEXT
 
 CONVENTIONS: Final = f"""\
@@ -73,9 +74,9 @@ def document(info: Mapping[str, str], operations: Iterable[Operation]) -> dict[s
         "info": info,
         "tags": [{"name": name, "description": text} for name, text in ROLES_SAID.items()],
         "security": [{_SCHEME: []}],
-        "paths": paths,
+        "paths": publish_references(paths),
         "components": {
-            "schemas": schemas,
+            "schemas": publish_schemas(schemas),
             "securitySchemes": {_SCHEME: {"type": "http", "scheme": "bearer"}},
         },
     }
@@ -87,7 +88,8 @@ def _operation_entry(operation: Operation, path: str, answers: set[type]) -> dic
     if operation.headers:
         responses[200]["headers"] = operation.headers
     responses |= dict.fromkeys(_PROBLEM_STATUSES, _content(Problem, answers))
-    name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
+    prefix = OPERATION_NAMES.get(f"{operation.method} {path}", operation.function.__name__)
+    name = re.sub(r"\W", "_", f"{prefix}{path}")
     entry: dict[str, Any] = {
         "tags": [operation.tag],
         "summary": (operation.function.__doc__ or "").removesuffix("."),

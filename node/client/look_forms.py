@@ -67,7 +67,7 @@ class Stored(msgspec.Struct, frozen=True):
     """The path at which the node keeps the version if its asset is shared."""
 
 
-class Look(msgspec.Struct, frozen=True, tag=True):
+class Look(msgspec.Struct, frozen=True, tag="Look"):
     """Show an own version. `before` is the last approved one, and `person` the column that names persons."""
 
     asset: str

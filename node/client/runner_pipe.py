@@ -86,13 +86,13 @@ class Permitted(msgspec.Struct, frozen=True):
     answer: StepAnswer
 
 
-class Parse(msgspec.Struct, frozen=True, tag=True):
+class Parse(msgspec.Struct, frozen=True, tag="Parse"):
     """Find the tables that a statement names."""
 
     sql: str
 
 
-class Run(msgspec.Struct, frozen=True, tag=True):
+class Run(msgspec.Struct, frozen=True, tag="Run"):
     """Run a statement over an extract.
 
     Attributes:
@@ -122,7 +122,7 @@ class Described(msgspec.Struct, frozen=True):
     permitted: PermittedOutput
 
 
-class Describe(msgspec.Struct, frozen=True, tag=True):
+class Describe(msgspec.Struct, frozen=True, tag="Describe"):
     """Find the types of the columns of as many tables as a few seconds allow."""
 
     tables: list[Described]
@@ -152,7 +152,7 @@ class OfferedData(msgspec.Struct, frozen=True):
     cut: str = ""
 
 
-class CheckOffer(msgspec.Struct, frozen=True, tag=True):
+class CheckOffer(msgspec.Struct, frozen=True, tag="CheckOffer"):
     """Compare an offered table with its terms. With `new_cut`, its data cut is made of the present rows."""
 
     data: OfferedData
@@ -161,7 +161,7 @@ class CheckOffer(msgspec.Struct, frozen=True, tag=True):
     new_cut: bool = False
 
 
-class Recall(msgspec.Struct, frozen=True, tag=True):
+class Recall(msgspec.Struct, frozen=True, tag="Recall"):
     """Fill a new memory with the answers that the table would now give to earlier questions. Nothing leaves."""
 
     data: OfferedData
@@ -169,7 +169,7 @@ class Recall(msgspec.Struct, frozen=True, tag=True):
     least_group: int
 
 
-class MakeAnswer(msgspec.Struct, frozen=True, tag=True):
+class MakeAnswer(msgspec.Struct, frozen=True, tag="MakeAnswer"):
     """Make a generation of the asset that answers a question. With `let_go`, earlier answers hold nothing back."""
 
     data: OfferedData
@@ -185,7 +185,7 @@ class MakeAnswer(msgspec.Struct, frozen=True, tag=True):
     is_fifth_edition: bool
 
 
-class Remember(msgspec.Struct, frozen=True, tag=True):
+class Remember(msgspec.Struct, frozen=True, tag="Remember"):
     """Compare an answer with those that have left since it was made, and remember it. It is about to leave."""
 
     data: OfferedData

@@ -119,6 +119,15 @@ def unpacked(data: bytes, form: type[T]) -> T:
         raise ConfigError(f"Can't read an invitation message: {exc!s:.200}") from exc
 
 
+_FILE_NAMES: Final[dict[type, str]] = {
+    Invitation: "invitation",
+    Offer: "offer",
+    Founders: "founders",
+    Signed: "signed",
+}
+"""The file in an invitation's directory that stores each type. Earlier releases wrote these names."""
+
+
 @dataclass(frozen=True, slots=True)
 class Folder:
     """The folder of one invitation, named by the newcomer's public transport key. Each form has a file there.
@@ -155,9 +164,9 @@ class Folder:
 
     def read(self, form: type[T]) -> T | None:
         """Raises: ConfigError: the file is damaged."""
-        file = self.path / form.__name__.lower()
+        file = self.path / _FILE_NAMES[form]
         return unpacked(read_file(file, FRAME_BYTES_MAX)[0], form) if file.exists() else None
 
     def write(self, value: msgspec.Struct) -> None:
         """Raises: ConfigError: the file cannot be written."""
-        write_file(self.path / type(value).__name__.lower(), msgspec.msgpack.encode(value))
+        write_file(self.path / _FILE_NAMES[type(value)], msgspec.msgpack.encode(value))

@@ -26,6 +26,7 @@ from comity.node.cli.terminal.errors import described
 from comity.node.client.agent_client import AgentClient, Cancel
 from comity.node.client.agent_forms import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
 from comity.node.client.problems import Refused
+from comity.node.client.published_names import publish_references, publish_schemas
 from comity.node.messages.escaping import json_line
 from comity.node.signing.asking import TicketWords, launch_ticket
 from comity.protocol.errors import ComityError
@@ -107,8 +108,8 @@ def _credentials_for_call(known: Sequence[AgentCredential], purpose: object) -> 
 def _schema(kind: type) -> dict[str, Any]:
     """The JSON schema of a type. Its own fields stand at the top, as the protocol asks."""
     parts = msgspec.json.schema(kind)["$defs"]
-    top = parts.pop(kind.__name__)
-    return {**top, "$defs": parts} if parts else top
+    top: dict[str, Any] = publish_references(parts.pop(kind.__name__))
+    return {**top, "$defs": publish_schemas(parts)} if parts else top
 
 
 def _tool(name: str) -> types.Tool:

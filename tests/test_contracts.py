@@ -1,0 +1,142 @@
+"""Pins the external contracts that are derived from Python names, so that a rename cannot change them unnoticed.
+
+The snapshots in `tests/snapshots` contain no Python names of their own. After an intentional change, such as a new
+field or option, run this file with `COMITY_UPDATE_SNAPSHOTS=1` and check that the diff only adds things.
+"""
+
+import dataclasses
+import enum
+import importlib
+import os
+import pickle
+import pkgutil
+import re
+import tomllib
+import typing
+from importlib.util import find_spec
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import comity
+from comity.dagster_bridge.io_managers.sealed_values import SealedValue
+from comity.node.api.app import api_document
+from comity.node.cli.authority import mcp_server
+from comity.node.client.agent_forms import TOOLS
+from comity.node.coalition import invitation_forms
+from surface import command_surface
+
+ROOT = Path(__file__).parents[1]
+SNAPSHOTS = ROOT / "tests" / "snapshots"
+
+
+def assert_matches_snapshot(name, lines):
+    path, actual = SNAPSHOTS / f"{name}.txt", sorted(lines)
+    if os.environ.get("COMITY_UPDATE_SNAPSHOTS"):
+        path.write_text("".join(f"{line}\n" for line in actual), encoding="utf-8")
+    assert actual == path.read_text(encoding="utf-8").splitlines()
+
+
+def list_classes():
+    """Return every top-level class of the six packages."""
+    names = (module.name for module in pkgutil.walk_packages(comity.__path__, "comity."))
+    modules = [importlib.import_module(name) for name in names if not name.endswith("__main__")]
+    return {
+        value
+        for module in modules
+        for value in vars(module).values()
+        if isinstance(value, type) and value.__module__ == module.__name__
+    }
+
+
+def describe_serialized_type(cls):
+    """Return the tag and fields of a class, or an empty string if the class is not serialized."""
+    if issubclass(cls, msgspec.Struct):
+        config = cls.__struct_config__
+        tag = [f"{config.tag_field}={config.tag}"] if config.tag is not None else []
+        return " ".join(["struct", *tag, *cls.__struct_encode_fields__])
+    if typing.is_typeddict(cls):
+        return " ".join(["dict", *cls.__annotations__])
+    if issubclass(cls, enum.Enum):
+        return " ".join(["enum", *(str(member.value) for member in cls)])
+    if dataclasses.is_dataclass(cls) and (
+        cls.__module__.startswith("comity.node.client.") or cls in SERIALIZED_DATACLASSES
+    ):
+        return " ".join(["dataclass", *(field.name for field in dataclasses.fields(cls))])
+    return ""
+
+
+SERIALIZED_DATACLASSES = ()
+
+
+def test_cli_options_match_snapshot():
+    assert_matches_snapshot(
+        "cli_options", (" ".join([name, *sorted(parts)]) for name, parts in command_surface().items())
+    )
+
+
+def test_openapi_operation_ids_and_schema_names_match_snapshot():
+    document = api_document()
+    operations = (operation for path in document["paths"].values() for operation in path.values())
+    schemas = document["components"]["schemas"]
+    assert set(re.findall(r"#/components/schemas/(\w+)", str(document))) == schemas.keys()
+    assert all(schema["title"] == name for name, schema in schemas.items())
+    assert_matches_snapshot(
+        "openapi_names",
+        [
+            *(f"operation {operation['operationId']}" for operation in operations),
+            *(" ".join(["schema", name, *schema.get("properties", ())]) for name, schema in schemas.items()),
+        ],
+    )
+
+
+def test_mcp_schema_names_match_snapshot():
+    lines = []
+    for tool, types in TOOLS.items():
+        for schema in map(mcp_server._schema, types):
+            assert set(re.findall(r"#/\$defs/(\w+)", str(schema))) == schema.get("$defs", {}).keys()
+            lines.append(" ".join([tool, schema["title"], *sorted(schema.get("$defs", ()))]))
+    assert_matches_snapshot("mcp_names", lines)
+
+
+@pytest.mark.slow
+def test_fields_and_tags_of_serialized_types_match_snapshot():
+    assert_matches_snapshot("serialized_types", filter(None, map(describe_serialized_type, list_classes())))
+
+
+def test_invitation_files_keep_their_names(tmp_path):
+    invitation_forms.Folder(tmp_path).write(invitation_forms.Founders())
+    assert [path.name for path in tmp_path.iterdir()] == ["founders"]
+    assert {
+        invitation_forms.Invitation: "invitation",
+        invitation_forms.Offer: "offer",
+        invitation_forms.Founders: "founders",
+        invitation_forms.Signed: "signed",
+    } == invitation_forms._FILE_NAMES
+
+
+def test_sealed_value_keeps_its_pickled_path():
+    pickled = pickle.dumps(SealedValue(b"sealed"), protocol=0)
+    assert b"ccomity.dagster_bridge.io_managers.sealed_values\nSealedValue\n" in pickled
+    assert [field.name for field in dataclasses.fields(SealedValue)] == ["data"]
+
+
+def test_entry_points_keep_their_targets():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    groups = [project["scripts"], *project["entry-points"].values()]
+    targets = [target for group in groups for target in group.values()]
+    assert targets == [
+        "comity.node.cli:main",
+        "comity.steps.exec.governed_process:run_process",
+        "comity.dagster_bridge.adoption:adopt",
+    ]
+    assert all(callable(pkgutil.resolve_name(target)) for target in targets)
+
+
+def test_modules_that_other_interpreters_run_are_still_runnable():
+    # A node starts these with the project's own Python, which may have a different release of Comity.
+    for name in (SNAPSHOTS / "runnable_modules.txt").read_text(encoding="utf-8").split():
+        spec = find_spec(name)
+        assert spec is not None, name
+        assert spec.loader.get_code(name) is not None, name
