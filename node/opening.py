@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 
 import structlog
@@ -26,7 +25,7 @@ from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
 from comity.node.core.coalitions import set_back
 from comity.node.core.control_records import controls
-from comity.node.core.core import CoalitionCore
+from comity.node.core.core import CoalitionCore, CoreCallbacks
 from comity.node.core.identity import Identity
 from comity.node.core.lost_records import MARGIN_S, lost_since
 from comity.node.core.own_log import OwnLog
@@ -301,7 +300,16 @@ def build_core(
     _begin_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
     store.put((*file.of_kind("commit"), *epochs), durable=True)
     try:
-        core = _HomeCore(metrics or Metrics(), identity, store, clock, ENGINES, epochs, catches_up=True)
+        core = _HomeCore(
+            metrics or Metrics(),
+            identity,
+            store,
+            clock,
+            ENGINES,
+            epochs,
+            callbacks=_build_callbacks(house.home),
+            catches_up=True,
+        )
     except VerificationError as exc:
         raise ConfigError(f"{house.home.coalition} failed verification: {exc}") from exc
     core.was_set_back, core.renewing = has_stopped, renew_command(house.home)
@@ -323,9 +331,8 @@ def build_core(
     follow_restores(core.restored, house.home)
     core.keeper = CoveredAssetsKeeper(house.home)
     core.home = house.home.path
-    core.has_left = house.home.left.exists
-    core.observed = SignedAuditMode(house.home)
-    _connect_clearance(core, house.home)
+    core.set_shares(read_shares(house.home).values())
+    core.partner_shares = read_partner_shares(house.home)
     return core
 
 
@@ -334,13 +341,14 @@ def _log_ended(house: HomeContents, error: CertificateEndedError) -> None:
         log.error("coalition_out", name=house.file.name, detail=str(error))
 
 
-def _connect_clearance(core: CoalitionCore, home: Home) -> None:
-    """Give a core its answers that need clearance. Without them it gives no key, file, word or rollback."""
-    core.give_keys = partial(sealing_keys.for_peer, core, home)
-    core.set_shares(read_shares(home).values())
-    core.partner_shares = read_partner_shares(home)
-    core.give_word = partial(vouchers.for_carrier, core)
-    core.may_roll_back_to = partial(may_roll_back_to, core)
+def _build_callbacks(home: Home) -> CoreCallbacks:
+    return CoreCallbacks(
+        read_audit_mode=SignedAuditMode(home),
+        has_left=home.left.exists,
+        handle_key_request=lambda core, request: sealing_keys.for_peer(core, home, request),
+        handle_voucher_request=vouchers.for_carrier,
+        can_roll_back_to=may_roll_back_to,
+    )
 
 
 def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:

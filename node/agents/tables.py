@@ -190,7 +190,7 @@ def require_usable(core: CoalitionCore, table: Table) -> None:
     contents = [version.body.content for _, version in table.records()]
     problems = {
         "it is not covered by a policy or is in audit mode": not any(
-            governs(core, asset) and not core.observed().covers(asset) for core in table.cores()
+            governs(core, asset) and not core.read_audit_mode().covers(asset) for core in table.cores()
         ),
         (
             "its coalition uses an older protocol edition that does not support query extracts. Upgrade it"

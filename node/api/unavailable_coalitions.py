@@ -42,7 +42,7 @@ def require_none_out(core: CoalitionCore, asked: object) -> None:
             _require_intent(core, asked)
         case ReadForm(intent=""):
             asset = asset_id(core, asked.asset)
-            if not core.observed().covers(asset):
+            if not core.read_audit_mode().covers(asset):
                 core.coalitions.require_open([asset])
         case StartForm() | ActuationForm() | DiscardForm() | ReadForm():
             _require_intent(core, id_in_form(asked.intent, "intent"))

@@ -60,6 +60,8 @@ class BaseCore(ABC):
         clock: Clock,
         engines: Mapping[bytes, Edition],
         epochs: Iterable[SignedRecord],
+        *,
+        has_left: Callable[[], bool],
     ) -> None:
         self.identity = identity.guarded(self.require_signing)
         self.was_set_back = False
@@ -68,7 +70,7 @@ class BaseCore(ABC):
         """The command that gives the node a new key, as the operator types it."""
         self.store = store
         self.clock = clock
-        self.has_left: Callable[[], bool] = bool
+        self.has_left = has_left
         """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.outbox: list[Outgoing] = []
         self.unsettled = VersionsToRecheck()

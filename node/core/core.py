@@ -10,7 +10,7 @@ from __future__ import annotations
 import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -114,6 +114,27 @@ class RecentChallenges:
         self.asked_at = 0
 
 
+@dataclass(frozen=True, slots=True)
+class CoreCallbacks:
+    """The functions that a core calls for anything that needs the node directory or an access check.
+
+    Those parts of the node import the core, so the core cannot import them. `comity.node.opening` passes them in.
+
+    Attributes:
+        read_audit_mode: returns the assets that are in audit mode. The setting can change at any time.
+        has_left: checks whether the organization has left the coalition without waiting for a new epoch.
+        handle_key_request: responds to a peer that requests the keys of sealed assets.
+        handle_voucher_request: responds to a carrier that requests this member's signature on a voucher.
+        can_roll_back_to: checks whether an earlier version may be restored by a rollback.
+    """
+
+    read_audit_mode: Callable[[], Observed]
+    has_left: Callable[[], bool]
+    handle_key_request: Callable[[CoalitionCore, AskKeysFrame], KeysFrame | ProblemFrame]
+    handle_voucher_request: Callable[[CoalitionCore, AskVoucherFrame], RecordsFrame | DeclineFrame]
+    can_roll_back_to: Callable[[CoalitionCore, VerifiedRecord[Actuation]], bool]
+
+
 class CoalitionCore(BaseCore):
     """One node in one coalition.
 
@@ -133,21 +154,11 @@ class CoalitionCore(BaseCore):
         engines: Mapping[bytes, Edition],
         epochs: Iterable[SignedRecord],
         *,
+        callbacks: CoreCallbacks,
         catches_up: bool = False,
     ) -> None:
-        super().__init__(identity, store, clock, engines, epochs)
-        self.observed: Callable[[], Observed] = Observed
-        """Reads which assets are under observation. The setting can change at any time."""
-        self.give_keys: Callable[[AskKeysFrame], KeysFrame | ProblemFrame] = lambda _: ProblemFrame(
-            "no_answer"
-        )
-        """Answers a peer that asks for keys. Their secrets are in the node's home."""
-        self.give_word: Callable[[AskVoucherFrame], RecordsFrame | DeclineFrame] = lambda _: DeclineFrame(
-            "starting"
-        )
-        """Answers a carrier that asks for a voucher."""
-        self.may_roll_back_to: Callable[[VerifiedRecord[Actuation]], bool] = lambda _: False
-        """Whether an earlier version is cleared for a rollback. Clearance lies above the core."""
+        super().__init__(identity, store, clock, engines, epochs, has_left=callbacks.has_left)
+        self.callbacks = callbacks
         self.shares: Mapping[str, Share] = {}
         """The own assets that the operator shares in this coalition, by their whole ids."""
         self.stopped_shares: Mapping[str, Share] = {}
@@ -183,6 +194,10 @@ class CoalitionCore(BaseCore):
         self.voter = Voter(author, self.holdings, clock.started, catches_up=catches_up)
         load = partial(past_intent, store, self.holdings, author)
         self.requester = Requester(author, self.holdings, clock.started, load)
+
+    def read_audit_mode(self) -> Observed:
+        """Return the assets that are currently in audit mode."""
+        return self.callbacks.read_audit_mode()
 
     def set_shares(self, shares: Collection[Share]) -> None:
         self.shares = {share.asset: share for share in shares if share.to}
@@ -287,7 +302,7 @@ class CoalitionCore(BaseCore):
         owed = (
             *_proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(self, self.may_roll_back_to),
+            *aftermath_to_publish(self, partial(self.callbacks.can_roll_back_to, self)),
         )
         if owed:
             self.publish(owed)

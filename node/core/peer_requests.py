@@ -130,7 +130,11 @@ def _answer(  # noqa: PLR0912  # one case for each request
         case AskChallengeFrame():
             return challenge_for(core, request)
         case AskKeysFrame():
-            return core.give_keys(request) if admitted else RequestWithRecords(request.records, None)
+            return (
+                core.callbacks.handle_key_request(core, request)
+                if admitted
+                else RequestWithRecords(request.records, None)
+            )
         case AskVoucherFrame():
             return _voucher_word(core, request) if admitted else RequestWithRecords(request.records, None)
         case AskSharesFrame():
@@ -165,7 +169,9 @@ def _vote(
 
 def _voucher_word(core: CoalitionCore, request: AskVoucherFrame) -> Answer:
     """Answer for a voucher, but decline until the node has caught up: it may lack an adverse record."""
-    return core.give_word(request) if core.voter.votes(core.clock.now()) else DeclineFrame(code="starting")
+    if not core.voter.votes(core.clock.now()):
+        return DeclineFrame(code="starting")
+    return core.callbacks.handle_voucher_request(core, request)
 
 
 def _rests_on_approval_set_aside(

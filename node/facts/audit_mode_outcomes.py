@@ -89,7 +89,7 @@ def policy_in_force(core: CoalitionCore) -> str:
 
 def state_foreseen(core: CoalitionCore, asset: str) -> GovernanceState | None:
     """The state that an asset under observation would have; None if nothing made it yet."""
-    if core.observed().covers(asset):
+    if core.read_audit_mode().covers(asset):
         for row in core.store.observations(asset):
             state = seen_in(row).state
             if state:

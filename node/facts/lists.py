@@ -70,7 +70,7 @@ def require_lists(core: CoalitionCore, lists: Collection[str], realm: str) -> No
         Refused: `input_without_lineage`, `restore_unconfirmed`.
     """
     if stale := unrecorded(core, lists, realm):
-        name, is_on = named_here(core, stale[0]), core.observed().covers(stale[0])
+        name, is_on = named_here(core, stale[0]), core.read_audit_mode().covers(stale[0])
         message = (
             f"The list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without being"
             " recorded."

@@ -13,7 +13,7 @@ def undeclared_assets(core: CoalitionCore, form: TableReadForm) -> TableReadAnsw
     Raises:
         Refused: a damaged coalition may govern the table.
     """
-    observed, outputs = core.observed(), [asset_id(core, name) for name in form.outputs]
+    observed, outputs = core.read_audit_mode(), [asset_id(core, name) for name in form.outputs]
     if all(map(observed.covers, outputs)):
         return TableReadAnswer([])
     assets = core.coalitions.first.store.assets_at(form.dataset.namespace, form.dataset.name)

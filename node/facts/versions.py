@@ -50,7 +50,7 @@ def was_in_audit_mode(core: CoalitionCore, version: VerifiedRecord[Actuation]) -
             was_covered = (was_covered or covers) if is_later else (bool(place) and covers)
         if was_covered:
             return True
-    return core.observed().covers(asset)
+    return core.read_audit_mode().covers(asset)
 
 
 def run_behind(core: CoalitionCore, version: Actuation) -> RunReference:

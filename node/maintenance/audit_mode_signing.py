@@ -65,7 +65,7 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
     Args:
         governed: the other keys of `governed.json`, if they may have changed.
     """
-    mode = core.observed
+    mode = core.callbacks.read_audit_mode
     if not isinstance(mode, SignedAuditMode):
         return
     wish, cores = mode.wish(), core.coalitions.present()
@@ -84,7 +84,7 @@ def follow_audit_mode(core: CoalitionCore, governed: Mapping[str, Any] | None = 
             is_first = home.observed.exists() and not (home.governed.exists() or read_restores(home))
             for coalition in filter(_can_state, core.coalitions):
                 _sign(coalition, wish, is_first=is_first and not controls(coalition.store, "audit_mode"))
-        for kept in (coalition.observed for coalition in core.coalitions):
+        for kept in (coalition.callbacks.read_audit_mode for coalition in core.coalitions):
             if isinstance(kept, SignedAuditMode):
                 kept.signed, kept.followed = signed, state
     content = {**(governed or noted), "signed": list(mode.signed.patterns)}

@@ -102,7 +102,7 @@ class Overview:
             "left_count": len(exits),
             "refused": sorted(refused, key=lambda row: -row["t"])[:REFUSALS_MAX],
             "refused_count": refusals,
-            "audit_mode": first.observed().patterns,
+            "audit_mode": first.read_audit_mode().patterns,
         }
 
 

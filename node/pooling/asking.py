@@ -86,7 +86,7 @@ def ask(core: CoalitionCore, form: QuestionForm, defaults: Defaults) -> Question
         raise Refused("form_invalid", misfit(exc), 422) from exc
     if reason := why_not_asked(core, question):
         raise _refused(f"Cannot submit the query: {reason}.")
-    if core.observed().covers(own_asset(core, question, POOLED)):
+    if core.read_audit_mode().covers(own_asset(core, question, POOLED)):
         raise _refused(
             f"{POOLED}/** is in audit mode, but pooling site responses requires a permit. Pooled query"
             " results are stored under that pattern, so end audit mode for it first."

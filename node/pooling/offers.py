@@ -183,7 +183,7 @@ def data_of(core: CoalitionCore, home: Home, form: OfferForm, offer: Offer) -> O
     """
     asset = asset_id(core, form.asset or form.table)
     core.coalitions.require_open([asset])
-    if core.observed().covers(asset):
+    if core.read_audit_mode().covers(asset):
         raise refused(
             f"{asset} is in audit mode, so its rules would not be enforced.",
             "End audit mode for this asset first.",

@@ -16,7 +16,7 @@ from comity.attestation.machines.holdings import Admission
 from comity.attestation.machines.requester import Effect, SendAsk, StandingChanged, StoreOwn
 from comity.attestation.machines.voter import AskArrived
 from comity.node.clock import Clock
-from comity.node.core.core import CoalitionCore
+from comity.node.core.core import CoalitionCore, CoreCallbacks
 from comity.node.core.identity import Identity
 from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
@@ -50,11 +50,12 @@ class WatchedCore(CoalitionCore):
         engines: Mapping[bytes, Edition],
         epochs: Iterable[SignedRecord],
         *,
+        callbacks: CoreCallbacks,
         catches_up: bool = False,
     ) -> None:
         self.metrics = metrics
         self._refiling = False
-        super().__init__(identity, store, clock, engines, epochs, catches_up=catches_up)
+        super().__init__(identity, store, clock, engines, epochs, callbacks=callbacks, catches_up=catches_up)
 
     def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
         # If an intent is filed again, the requester repeats how it stands. That is not counted again.

@@ -72,7 +72,7 @@ def report(core: CoalitionCore, pattern: str = "", since: int = 0) -> Observatio
     readers, policy = _readers_by_asset(newest), policy_in_force(core)
     entries = [_entry(core, row, newest, readers, policy) for row in shown if row.asset not in ungoverned]
     return {
-        "patterns": list(core.observed().patterns),
+        "patterns": list(core.read_audit_mode().patterns),
         "assets": len(assets),
         "ungoverned": sorted(ungoverned),
         "enforced": sorted({row.asset for row in asked} - assets),
@@ -123,7 +123,7 @@ Newest: TypeAlias = Mapping[str, list[Seen]]
 
 
 def _newest_reasons(core: CoalitionCore, rows: Iterable[Observation]) -> Newest:
-    governance, observed = core.holdings.governance(), core.observed()
+    governance, observed = core.holdings.governance(), core.read_audit_mode()
     by_asset: dict[str, list[Seen]] = {}
     for row in rows:
         is_enforced = (
@@ -250,7 +250,7 @@ def _first_to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newes
     It is the asset itself if its inputs are enforced. A step is enforced as a whole. So its inputs come first also for
     an asset that the step makes from none of them, such as a seed of dbt.
     """
-    observed, passed, why = core.observed(), {asset}, ""
+    observed, passed, why = core.read_audit_mode(), {asset}, ""
     while above := [name for name in seen.inputs if observed.covers(name) and name not in passed]:
         asset = next((name for name in above if name not in seen.of_others), above[0])
         why = why or (_SAME_STEP if asset in seen.of_others else "it is upstream")
@@ -264,7 +264,7 @@ def _first_to_enforce(core: CoalitionCore, asset: str, seen: Seen, newest: Newes
 def _adopting_advice(core: CoalitionCore, asset: str, seen: Seen) -> tuple[str, str]:
     """How to give lineage to an input that has none. Its data need no record if each run makes them anew."""
     named = named_here(core, asset)
-    if core.observed().covers(asset):
+    if core.read_audit_mode().covers(asset):
         return f"enforce {named} first, because {_SAME_STEP}", f"comity observe end {word(named)}"
     if asset in seen.beside:
         return (

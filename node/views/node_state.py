@@ -267,7 +267,7 @@ def governed_form(core: CoalitionCore) -> GovernedForm:
         raise Refused(
             "governance_missing", "This node has not received the current taxonomy or policies yet.", 503
         )
-    return GovernedForm(**fields, observed=list(core.observed().patterns))
+    return GovernedForm(**fields, observed=list(core.read_audit_mode().patterns))
 
 
 def credentials(core: CoalitionCore) -> list[CredentialEntry]:

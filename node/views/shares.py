@@ -81,7 +81,7 @@ def state_of(
     ]
     if newest is not None and not has_file:
         missing += _why_no_file(newest, share.since)
-    if core.observed().covers(asset):
+    if core.read_audit_mode().covers(asset):
         missing.append(
             "the asset is in audit mode, so its versions are not recorded. See `comity audit-mode`"
         )

@@ -667,7 +667,7 @@ def _audit_readers(core: CoalitionCore, asset: str, period: Period) -> list[str]
 
 def _unrecorded_use_notes(core: CoalitionCore, asset: str, period: Period) -> Iterator[str]:
     """Sentences about steps that read an asset without a record."""
-    name, observed, governance = named_here(core, asset), core.observed(), core.holdings.governance()
+    name, observed, governance = named_here(core, asset), core.read_audit_mode(), core.holdings.governance()
     readers = [named_here(core, reader) for reader in _audit_readers(core, asset, period)]
     until = max((row.updated for row in core.store.observations("")), default=0)
     if _is_offered_file(core, asset):

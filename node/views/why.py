@@ -167,7 +167,7 @@ def why(core: CoalitionCore, name: str, column: str = "") -> Reasons:
         "barred": list(map(plain_term, why_not_read(core, newest))) if newest is not None else [],
         "unvouched": [plain_term(cause_form(cause)) for cause in unvouched],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
-        "observed": asked.kind == "asset" and core.observed().covers(asked.name),
+        "observed": asked.kind == "asset" and core.read_audit_mode().covers(asked.name),
         "intents": intents,
         "intents_more": len(asked.intents) - len(shown),
         "unasked": unasked(core, [asked.held] if asked.held is not None else []),
@@ -414,7 +414,7 @@ def _not_found(core: CoalitionCore, name: str) -> Refused:
             "A run that was refused before it could submit an intent has none. Check the run's log and tags"
             " for the reason."
         )
-        if core.observed().patterns:
+        if core.read_audit_mode().patterns:
             hint = f"Runs in audit mode have no intents; see `comity audit-mode report`. {hint}"
         return Refused("not_found", f"This node has no intents for run {name}.", 404, hint)
     stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)

@@ -31,6 +31,7 @@ from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.node.telemetry.watched_transport import WatchedTransport, watched_handler
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from world import ENGINES
 
 ECHO = b"ECHO"
@@ -53,7 +54,9 @@ class BenchNode:
         store = Store(directory / f"{index}.sqlite3")
         metrics = Metrics()
         store.committed = metrics.commit_seconds.observe
-        self.core = WatchedCore(metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,))
+        self.core = WatchedCore(
+            metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,), callbacks=DENY_ALL
+        )
         self.core.admit(self.world.common)
         leaves, records = chains(self.world, self.names[0], chain_count)
         self.leaves[self.names[0]] = leaves

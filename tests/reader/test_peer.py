@@ -27,6 +27,7 @@ from comity.node.core.peers import peers_from
 from comity.node.core.service import Service
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from memory_store import MemoryStore
 from next_epochs import commits, successor
 from nodes import Inline, TrioClock, until
@@ -77,7 +78,13 @@ class Meeting:
         identity = Identity(NORTH, f"spiffe://{NORTH}/node/n2", north.node)
         self.store = MemoryStore(b"incarnation of north")
         self.core = CoalitionCore(
-            identity, self.store, self.clock, ENGINES, (self.world.genesis,), catches_up=True
+            identity,
+            self.store,
+            self.clock,
+            ENGINES,
+            (self.world.genesis,),
+            callbacks=DENY_ALL,
+            catches_up=True,
         )
         self.core.admit((*self.world.common, *self.certificates, self.automation))
         self.core.store.put([self.world.genesis])

@@ -14,6 +14,7 @@ from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.protocol.exchange.frames import OfferFrame, decode_request
 from comity.protocol.writing.envelope import SignedRecord, decode_record
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor
@@ -82,7 +83,9 @@ class Voice:
         self.store.take_for_copy(restored_at)
         identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", self.world[NORTH].node)
         genesis = [self.world.genesis]
-        self.core = CoalitionCore(identity, self.store, self.clock, ENGINES, genesis, catches_up=True)
+        self.core = CoalitionCore(
+            identity, self.store, self.clock, ENGINES, genesis, callbacks=DENY_ALL, catches_up=True
+        )
         self.core.admit(self.world.common)
         self.core.choosing.take(successor(self.world, START, signers=THREE, certificate="ballot"))
 

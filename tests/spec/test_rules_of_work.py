@@ -25,6 +25,7 @@ from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.work import actuations, starts
 from comity.protocol.exchange.frames import AskFrame, VoteFrame, decode_answer, encode_frame
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from nodes import RunningNode, running
@@ -132,7 +133,9 @@ async def test_of_runs_that_overlap_the_first_has_the_slot(autojump_clock: objec
 def core_of(world: World, name: str) -> CoalitionCore:
     identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
     clock = ManualClock(START, started=START - 3600)
-    core = CoalitionCore(identity, MemoryStore(bytes(16)), clock, ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        identity, MemoryStore(bytes(16)), clock, ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
     core.admit(world.common)
     core.drain()
     return core

@@ -27,6 +27,7 @@ from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare
 from comity.protocol.exchange.frames import PageFrame
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
+from core_callbacks import DENY_ALL
 from crashing import Clock, Death
 from next_epochs import successor
 from restarts import Storm, Town
@@ -161,7 +162,13 @@ class Ballots(Town):
         clock = Clock(self.time, started, self._clocks[name])
         epochs = sorted(self.stores[name].of_kind("epoch"), key=lambda record: record.header.number or 0)
         core = CoalitionCore(
-            identity, self.stores[name], clock, ENGINES, (self.world.genesis, *epochs), catches_up=True
+            identity,
+            self.stores[name],
+            clock,
+            ENGINES,
+            (self.world.genesis, *epochs),
+            callbacks=DENY_ALL,
+            catches_up=True,
         )
         for draft in self._at_home.get(name, ()):
             core.choosing.hear(draft.record)

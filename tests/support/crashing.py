@@ -27,6 +27,7 @@ from comity.protocol.errors import StoreError
 from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
 from comity.protocol.writing.envelope import decode_record
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from memory_store import MemoryStore
 from world import ENGINES, START, World
 
@@ -143,7 +144,12 @@ class Story:
         member = self.world[name]
         identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
         return CoalitionCore(
-            identity, self.stores[name], Clock(self.time, started, behind), ENGINES, (self.world.genesis,)
+            identity,
+            self.stores[name],
+            Clock(self.time, started, behind),
+            ENGINES,
+            (self.world.genesis,),
+            callbacks=DENY_ALL,
         )
 
     def boundary(self, name: str) -> None:

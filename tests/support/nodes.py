@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, TypeVar
 
@@ -18,6 +17,7 @@ from comity.node.core.gossiping import GossipTask
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from memory_network import MemoryNetwork, MemoryTransport
 from memory_store import MemoryStore
 from world import ENGINES, START, Organization, World
@@ -27,6 +27,8 @@ GOSSIP = True
 """Whether nodes gossip. The fixture `gossip` has every test of a module run both ways: nothing may depend on it."""
 CATCH_UP_S = 30.0
 """Where messages are lost, it may take some rounds; a test that is about this looks for itself."""
+
+CALLBACKS = replace(DENY_ALL, can_roll_back_to=may_roll_back_to)
 
 
 class TrioClock:
@@ -73,9 +75,8 @@ class RunningNode:
         self.store = MemoryStore(sha256(organization.name.encode())[:16])
         identity = Identity(organization.name, self.peer.name, organization.node)
         self.core = CoalitionCore(
-            identity, self.store, clock, ENGINES, (organization.epoch,), catches_up=True
+            identity, self.store, clock, ENGINES, (organization.epoch,), callbacks=CALLBACKS, catches_up=True
         )
-        self.core.may_roll_back_to = partial(may_roll_back_to, self.core)
         self.service = Service(self.core, Inline())
         self.transport = MemoryTransport(network, self.peer.transport_key, self.service.handle_request)
         self._scope = trio.CancelScope()
@@ -87,9 +88,14 @@ class RunningNode:
         again.store = self.store
         clock = TrioClock(self._clock.now(), self._clock.zero)
         again.core = CoalitionCore(
-            self.core.identity, self.store, clock, ENGINES, (self.organization.epoch,), catches_up=True
+            self.core.identity,
+            self.store,
+            clock,
+            ENGINES,
+            (self.organization.epoch,),
+            callbacks=CALLBACKS,
+            catches_up=True,
         )
-        again.core.may_roll_back_to = partial(may_roll_back_to, again.core)
         again.service = Service(again.core, Inline())
         key, handler = self.peer.transport_key, again.service.handle_request
         again.transport = MemoryTransport(self.network, key, handler)
@@ -149,7 +155,9 @@ def still(world: World, name: str, store: MemoryStore | None = None) -> Coalitio
     """A core of a member whose node does not run."""
     member = world[name]
     identity = Identity(name, f"spiffe://{name}/node/n1", member.node)
-    core = CoalitionCore(identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        identity, store or MemoryStore(bytes(16)), Still(), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
     core.admit(world.common)
     core.drain()
     return core

@@ -33,6 +33,7 @@ from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, dec
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord, decode_record
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from crashing import BACK_S, Clock, Death, Killed, MortalStore
 from simulation import check_permit
 from world import ENGINES, START, World
@@ -182,7 +183,9 @@ class Town:
     def core(self, name: str, started: int, behind: int = 0) -> CoalitionCore:
         identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         clock = Clock(self.time, started, behind)
-        return CoalitionCore(identity, self.stores[name], clock, ENGINES, (self.world.genesis,))
+        return CoalitionCore(
+            identity, self.stores[name], clock, ENGINES, (self.world.genesis,), callbacks=DENY_ALL
+        )
 
     def boundary(self, name: str) -> None:
         """Something takes effect now, or just did."""

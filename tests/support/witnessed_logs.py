@@ -38,6 +38,7 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from crashing import Killed, MortalStore
 from memory_network import MemoryNetwork, MemoryTransport
 from nodes import Inline, TrioClock
@@ -141,7 +142,7 @@ class Member:
         bodies = [decode_body(each, NodeCertificate) for each in self.certificates]
         store.node_keys, self.warned = frozenset(key_id(each.key) for each in bodies), None
         OwnLog(identity, store, clock).begin(bodies)
-        self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,))
+        self.core = CoalitionCore(identity, store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL)
         self.core.admit([*world.common, *self.certificates])
         self.service = Service(self.core, Inline())
         witnessing = WitnessTask(self.service)

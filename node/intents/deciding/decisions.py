@@ -269,7 +269,7 @@ def require_permitted(linked: LinkedIntents, place: Place) -> None:
 
 def _governed_names(core: CoalitionCore, form: StepForm) -> list[str]:
     """The whole ids of a step's governed inputs. Nothing vouches for those that are in audit mode."""
-    governance, observed = core.holdings.governance(), core.observed()
+    governance, observed = core.holdings.governance(), core.read_audit_mode()
     names = {asset_id(core, entry.asset) for entry in form.inputs}
     if governance is None:
         return []

@@ -135,7 +135,7 @@ def require_open(core: CoalitionCore, form: StepForm) -> None:
     """
     if core.coalitions.out:
         outputs = assets_made(core, form).values()
-        if not outputs or not all(map(core.observed().covers, outputs)):
+        if not outputs or not all(map(core.read_audit_mode().covers, outputs)):
             core.coalitions.require_open([*outputs, *(asset_id(core, entry.asset) for entry in form.inputs)])
 
 
@@ -144,7 +144,7 @@ def is_observed(core: CoalitionCore, form: StepForm) -> bool:
 
     Audit mode has to cover everything that the step makes, or else every governed asset that it makes or reads.
     """
-    observed = core.observed()
+    observed = core.read_audit_mode()
     if not observed.patterns or isinstance(form, Share):
         return False
     outputs = assets_made(core, form).values()

@@ -13,7 +13,7 @@ from comity.node.messages.escaping import word
 
 def audit_mode_hint(core: CoalitionCore, asset: str) -> str:
     """Say what to do about an input whose versions have no lineage, because it is in audit mode. Empty if not."""
-    if not core.observed().covers(asset):
+    if not core.read_audit_mode().covers(asset):
         return ""
     name = word(named_here(core, asset))
     return (

@@ -28,7 +28,7 @@ class CoalitionDraft:
 
 def is_step_in_audit_mode(core: CoalitionCore, form: StepForm) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
-    if not core.observed().patterns:
+    if not core.read_audit_mode().patterns:
         return False
     require_open(core, form)
     present = core.coalitions.present()

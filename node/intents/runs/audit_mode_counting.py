@@ -152,7 +152,7 @@ def note_contact_columns(core: CoalitionCore, form: ContactColumns) -> ContactCo
 def note_alive(core: CoalitionCore) -> None:
     """Note that the node runs, and since when it did not. Forget old observations. Call this every minute."""
     now = core.clock.now()
-    if not core.observed().patterns:
+    if not core.read_audit_mode().patterns:
         if core.store.observations():
             core.store.forget_observations(now - DAYS_KEPT * 86_400)
         return

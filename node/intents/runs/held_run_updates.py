@@ -320,7 +320,7 @@ def _is_in_audit_mode(core: CoalitionCore, step: HeldStep) -> bool:
     intents = (holder.holdings.get(own, Intent) for holder, own in _linked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
     outputs = slots or [str(entry["asset"]) for entry in step.assets]
-    return bool(outputs) and all(map(core.observed().covers, outputs))
+    return bool(outputs) and all(map(core.read_audit_mode().covers, outputs))
 
 
 def withdraw_replaced(core: CoalitionCore, form: StepForm, intent: str) -> None:

@@ -19,6 +19,7 @@ from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from stories import permit_of, released, roots_of, share
@@ -216,6 +217,7 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off(world: World) 
         ManualClock(START),
         ENGINES,
         (world.genesis,),
+        callbacks=DENY_ALL,
     )
     core.admit(world.common)
     everybody = {peer.name for peer in peers_from(core, {})}

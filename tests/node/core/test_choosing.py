@@ -30,6 +30,7 @@ from comity.protocol.limits import PAGE_BYTES_MAX
 from comity.protocol.writing.body_decoding import decode_body
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.toml_values import date_of
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import EAST, commits, successor
@@ -49,7 +50,9 @@ class Town:
     def core(self, name: str) -> CoalitionCore:
         identity = Identity(name, f"spiffe://{name}/node/n1", self.world[name].node)
         epochs = [self.world.genesis, *reversed(self.stores[name].of_kind("epoch"))]
-        core = CoalitionCore(identity, self.stores[name], self.clock, ENGINES, epochs, catches_up=True)
+        core = CoalitionCore(
+            identity, self.stores[name], self.clock, ENGINES, epochs, callbacks=DENY_ALL, catches_up=True
+        )
         core.admit(self.world.common)
         return core
 

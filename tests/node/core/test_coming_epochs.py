@@ -27,6 +27,7 @@ from comity.protocol.exchange.frames import (
 )
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
 from comity.protocol.writing.envelope import SignedRecord, decode_record
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import successor
@@ -48,7 +49,7 @@ def core_of(
     world: World, name: str, store: Store, clock: ManualClock, epochs: tuple[SignedRecord, ...] = ()
 ) -> CoalitionCore:
     identity = Identity(name, f"spiffe://{name}/node/n1", world[name].node)
-    core = CoalitionCore(identity, store, clock, ENGINES, epochs or (world.genesis,))
+    core = CoalitionCore(identity, store, clock, ENGINES, epochs or (world.genesis,), callbacks=DENY_ALL)
     core.admit(world.common)
     return core
 

@@ -27,6 +27,7 @@ from comity.node.store.notes import KeptCheckpoint
 from comity.node.store.queries import Store
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.exchange.frames import CosignFrame, ProblemFrame, encode_frame
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from nodes import still
@@ -121,7 +122,9 @@ def test_the_log_of_another_coalition_is_told_to_its_node_alone() -> None:
 
 
 def begun(world: World, store: Store, clock: ManualClock) -> CoalitionCore:
-    core = CoalitionCore(Identity(A, node_of(A), world[A].node), store, clock, ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        Identity(A, node_of(A), world[A].node), store, clock, ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
     core.admit(world.common)
     core.log.begin(certificates(core, node_of(A)))
     return core

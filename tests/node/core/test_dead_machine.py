@@ -20,6 +20,7 @@ from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.protocol.exchange.frames import DeclineFrame
 from comity.protocol.writing.envelope import SignedRecord
+from core_callbacks import DENY_ALL
 from crashing import Clock, MortalStore
 from houses import environment, short_folder
 from machine_tools import ROOT, cannot, tool
@@ -60,7 +61,9 @@ def test_a_node_whose_machine_dies_loses_nothing_and_contradicts_nothing(*, thor
 def service_on(world: World, store: MortalStore) -> Service:
     """A node whose clock is behind: by that clock, it started before it was asked."""
     identity = Identity(SOUTH, f"spiffe://{SOUTH}/node/n1", world[SOUTH].node)
-    core = CoalitionCore(identity, store, Clock([START], START - 60), ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        identity, store, Clock([START], START - 60), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
     core.admit(world.common)
     return Service(core, Inline())
 

@@ -26,6 +26,7 @@ from comity.protocol.exchange.frames import (
     decode_answer,
     encode_frame,
 )
+from core_callbacks import DENY_ALL
 from houses import card_of, found, hand_of, sign, street
 from manual_clock import ManualClock
 from memory_store import MemoryStore
@@ -83,7 +84,9 @@ def test_a_peer_whose_certificate_has_ended_gets_governance_records_only() -> No
     world = World()
     north = world[NORTH]
     identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", north.node)
-    core = CoalitionCore(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
 
     def answered(request: Request) -> Answer:
         data = answer_peer(core, encode_frame(request), only_feed=True)

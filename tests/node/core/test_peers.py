@@ -15,6 +15,7 @@ from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
 from comity.protocol.writing.envelope import SignedRecord
 from comity.protocol.writing.identifiers import sha256
+from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor
@@ -30,7 +31,9 @@ def transport_key(member: str) -> bytes:
 
 def north_knows(world: World, *records: SignedRecord) -> CoalitionCore:
     identity = Identity(NORTH, f"spiffe://{NORTH}/node/n1", world[NORTH].node)
-    core = CoalitionCore(identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,))
+    core = CoalitionCore(
+        identity, MemoryStore(), ManualClock(START), ENGINES, (world.genesis,), callbacks=DENY_ALL
+    )
     core.admit([*world.common, *records])
     return core
 

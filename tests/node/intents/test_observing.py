@@ -53,7 +53,7 @@ class Observing:
         self.observe(Observed((EVERYTHING,)))
 
     def observe(self, observed: Observed) -> None:
-        self.core.observed = lambda: observed
+        self.core.callbacks = dataclasses.replace(self.core.callbacks, read_audit_mode=lambda: observed)
 
     def note(self, form: StepForm, reachable: tuple[str, ...] = FOUR) -> None:
         self.observer.note(self.core, form, self.defaults, reachable)

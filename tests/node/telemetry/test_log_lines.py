@@ -39,6 +39,7 @@ from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.bodies.execution import Ask
 from comity.protocol.exchange.frames import AskFrame, encode_frame
 from command_line import comity
+from core_callbacks import DENY_ALL
 from houses import make_member
 from nodes import RunningNode, TrioClock
 from world import ENGINES, NORTH, SOUTH, START, World
@@ -334,7 +335,15 @@ async def test_a_member_that_asks_nonsense_without_end_does_not_fill_the_disk(
     """A member's node sends asks that nobody can vote on: each is answered, and the log stays short."""
     world = World()
     node = RunningNode(world[NORTH], None, TrioClock())
-    core = WatchedCore(Metrics(), node.core.identity, node.store, TrioClock(), ENGINES, (world[NORTH].epoch,))
+    core = WatchedCore(
+        Metrics(),
+        node.core.identity,
+        node.store,
+        TrioClock(),
+        ENGINES,
+        (world[NORTH].epoch,),
+        callbacks=DENY_ALL,
+    )
     core.admit(world.common)
     south = world[SOUTH].node
     lines = io.StringIO()
