@@ -18,11 +18,12 @@ import msgspec
 
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit import matters, rows_v1
+from comity.node.audit import matters
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import RecordsById
 from comity.node.audit.completeness import derive_verdict
 from comity.node.audit.folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
+from comity.node.audit.legacy import rows_v1
 from comity.node.audit.log_files import Stated
 from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.page import page_of

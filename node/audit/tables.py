@@ -10,6 +10,7 @@ import msgspec
 
 from comity.node.audit.csv_escaping import MARK, line_of
 from comity.node.audit.folder import decoded, wrong
+from comity.node.audit.legacy.formats import LAST_COLUMNS
 from comity.node.audit.rows import OUTCOMES, Row, in_words
 from comity.node.audit.statement import LINES, Audit
 from comity.node.client.plain_values import plain
@@ -31,7 +32,7 @@ def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
 
 
 def _fields(audit: Audit) -> tuple[str, ...]:
-    last = {1: "text", 2: "orchestrator", 3: "orchestrator", 4: "vouched_by", 5: "vouched_by"}.get(audit.v)
+    last = LAST_COLUMNS.get(audit.v)
     return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
 
 

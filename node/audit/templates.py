@@ -6,8 +6,8 @@ from functools import cache
 
 import msgspec
 
-from comity.node.audit.rows import WITH_RETURNED
-from comity.node.audit.wording import LAST_SHARED_FORM, NEWEST_FORM, read_frozen
+from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_templates
+from comity.node.audit.wording import NEWEST_FORM, read_frozen
 
 
 class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,12 +45,6 @@ class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @cache
 def templates(form: int = NEWEST_FORM) -> dict[str, Template]:
     """The templates in the words of one form of reports."""
-    if form > LAST_SHARED_FORM:
-        return msgspec.convert(read_frozen(f"templates_{form}.toml"), dict[str, Template])
-    loaded = msgspec.convert(read_frozen("templates_5.toml"), dict[str, Template])
-    if form < WITH_RETURNED:
-        return loaded
-    for name, newer in msgspec.convert(read_frozen("templates_6.toml"), dict[str, list[Demand]]).items():
-        by_place = {demand.at: demand for demand in (*loaded[name].demands, *newer)}
-        loaded[name] = msgspec.structs.replace(loaded[name], demands=tuple(by_place.values()))
-    return loaded
+    if form <= LAST_LEGACY_FORMAT:
+        return msgspec.convert(read_legacy_templates(form, read_frozen), dict[str, Template])
+    return msgspec.convert(read_frozen(f"templates_{form}.toml"), dict[str, Template])

@@ -19,14 +19,11 @@ from functools import cache
 from importlib.resources import files
 from typing import Any, Final
 
+from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phrases
 from comity.node.store.history import Heading
 from comity.protocol.writing.toml_values import date_of
 
 NEWEST_FORM: Final = 7
-LAST_SHARED_FORM: Final = 6
-"""All formats up to this one share its phrases."""
-_CAUSES_ADDED_IN_6: Final = ("columns_listed", "columns_unlisted", "personal_kept")
-"""Earlier formats have no sentence for these codes, and show the code instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,11 +52,9 @@ class Wording:
 @cache
 def load_wording(form: int) -> Wording:
     """Return the phrases of a report format."""
-    sections = read_frozen(f"phrases_{max(form, LAST_SHARED_FORM)}.toml")
-    if form < LAST_SHARED_FORM:
-        for code in _CAUSES_ADDED_IN_6:
-            del sections["cause"][code]
-    return Wording(sections)
+    if form <= LAST_LEGACY_FORMAT:
+        return Wording(read_legacy_phrases(form, read_frozen))
+    return Wording(read_frozen(f"phrases_{form}.toml"))
 
 
 def read_frozen(name: str) -> dict[str, Any]:

@@ -48,7 +48,7 @@ MOVED: Final = {
     "node.asking": "node.signing.asking",
     "node.audit.coverage": "node.audit.store_gaps",
     "node.audit.findings": "node.audit.adverse_records",
-    "node.audit.first_form": "node.audit.rows_v1",
+    "node.audit.first_form": "node.audit.legacy.rows_v1",
     "node.audit.old_versions": "node.audit.out_of_date_versions",
     "node.audit.past": "node.audit.past_governance",
     "node.audit.question": "node.audit.row_filter",
