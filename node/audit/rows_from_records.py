@@ -39,7 +39,7 @@ from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, Con
 from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
 from comity.protocol.deciding.code_reviews import OUTCOMES
 from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.writing.spelling import assets_as_written, column_as_written
 from comity.protocol.writing.toml_values import date_of
 

@@ -25,7 +25,7 @@ from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.writing.identifiers import PRODUCTION, sha256
 from comity.protocol.writing.spelling import AssetName
 from comity.protocol.writing.toml_values import date_of

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE
-from comity.protocol.pooling.records import is_answer
+from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, POOLED_TYPE, is_answer
 
 PADDED: Final = {
     ANSWER_TYPE: "a site response to a pooled query",

@@ -21,8 +21,7 @@ from comity.node.views.uses import in_portions, may_have_run
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Start
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.pooling.figures import EXTRACT_TYPE
-from comity.protocol.pooling.records import is_answer, is_for_questions
+from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer, is_for_questions
 from comity.protocol.writing.spelling import AssetName
 
 PORTION: Final = 200

@@ -34,7 +34,7 @@ from comity.protocol.bodies.outcome import Mode
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.deciding.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
-from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.writing.verified import VerifiedRecord, is_a
 
 FORESEEN_MAX: Final = 16

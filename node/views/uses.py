@@ -49,8 +49,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.limits import INT_MAX
-from comity.protocol.pooling.figures import EXTRACT_TYPE
-from comity.protocol.pooling.records import is_answer
+from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer
 from comity.protocol.writing.identifiers import member_of
 from comity.protocol.writing.spelling import asset_and_partition, parts_of
 from comity.protocol.writing.toml_values import date_of

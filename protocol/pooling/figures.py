@@ -9,10 +9,6 @@ import msgspec
 from comity.protocol.errors import ComityError
 from comity.protocol.pooling.terms import ColumnType, LeastGroup
 
-ANSWER_TYPE: Final = "application/vnd.comity.answer+json"
-POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
-EXTRACT_TYPE: Final = "application/vnd.comity.offered+arrow"
-"""The permitted rows of an offered table. They are recorded as discarded, and never stored."""
 GROUPS_MAX: Final = 10_000
 ANSWER_BYTES_MAX: Final = 1_048_576
 PADDED_SIZE: Final = ANSWER_BYTES_MAX

@@ -29,6 +29,10 @@ from comity.protocol.writing.spelling import AssetName
 ORCHESTRATOR: Final = "comity-pool"
 ANSWERS: Final = "_answers"
 POOLED: Final = "_pooled"
+ANSWER_TYPE: Final = "application/vnd.comity.answer+json"
+POOLED_TYPE: Final = "application/vnd.comity.pooled+json"
+EXTRACT_TYPE: Final = "application/vnd.comity.offered+arrow"
+"""The permitted rows of an offered table. They are recorded as discarded, and never stored."""
 QUESTION_S_MAX: Final = 14 * 86_400
 """A question stays open so long: an officer's holiday."""
 QUESTION_CHARS_MAX: Final = 20_000

@@ -38,10 +38,10 @@ from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.sealing import heading_in
 from comity.protocol.pooling.answer_checks import decode_answer_file, require_fitting
 from comity.protocol.pooling.figure_tables import cut_dates, cut_notes
-from comity.protocol.pooling.figures import PADDED_SIZE, POOLED_TYPE, Answer, QuestionError
+from comity.protocol.pooling.figures import PADDED_SIZE, Answer, QuestionError
 from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
 from comity.protocol.pooling.merging import pool_answers
-from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
 from comity.steps.course import asking
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (

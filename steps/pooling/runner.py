@@ -40,8 +40,8 @@ from comity.node.client.runner_pipe import (
 )
 from comity.protocol.deciding.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.figures import ANSWER_TYPE, EXTRACT_TYPE, PADDED_SIZE, QuestionError
-from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.protocol.pooling.figures import PADDED_SIZE, QuestionError
+from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, ORCHESTRATOR
 from comity.protocol.writing.identifiers import member_of
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.runner import Runner, main

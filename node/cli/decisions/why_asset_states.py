@@ -287,7 +287,7 @@ def is_of_copy(refusal: BridgeRefusal) -> bool:
 
 def is_offered(asked: IntentDetails, asset: str) -> bool:
     """Return whether an output of an intent is the extract of an offered table."""
-    from comity.protocol.pooling.figures import EXTRACT_TYPE
+    from comity.protocol.pooling.records import EXTRACT_TYPE
 
     return any(
         (group["asset"], group.get("media_type")) == (asset, EXTRACT_TYPE)

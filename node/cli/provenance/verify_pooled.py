@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.bundles.pooled import PooledReport, verify_proof
 from comity.attestation.bundles.roots import Roots, fingerprint
+from comity.attestation.pooling.proofs import PooledReport, verify_proof
 from comity.node.cli.provenance.report_words import LEVEL_MEANINGS, say_members_changed
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.output import Console, show, table

@@ -42,7 +42,7 @@ from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.deciding.extracts import source_of
 from comity.protocol.deciding.value_obligations import LISTS, PERIOD, WITHOUT_LISTED, period_of
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.pooling.figures import EXTRACT_TYPE
+from comity.protocol.pooling.records import EXTRACT_TYPE
 from comity.protocol.writing.verified import VerifiedRecord, only
 
 log = structlog.get_logger("comity.node")
