@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.partners.sensor import partner_sensor
     from comity.steps.node_access.launch_tickets import Requester, TicketFacts
     from comity.steps.storage.duckdb.storage import WrittenTable
-    from comity.steps.storage.port import WrittenFile
+    from comity.steps.storage.interfaces import WrittenFile
 
 __all__ = [
     "GovernanceFailure",
@@ -72,7 +72,7 @@ _MODULES: Final = {
     "StepRefused": "dagster_bridge.gate.failures",
     "TicketFacts": "steps.node_access.launch_tickets",
     "WriteRefused": "dagster_bridge.gate.failures",
-    "WrittenFile": "steps.storage.port",
+    "WrittenFile": "steps.storage.interfaces",
     "WrittenTable": "steps.storage.duckdb.storage",
     "govern": "dagster_bridge.gate.govern",
     "partner_assets": "dagster_bridge.partners.assets",
@@ -91,10 +91,10 @@ def __getattr__(name: str) -> object:
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from comity.dagster_bridge.dagster_facts.version_check import importing
+    from comity.dagster_bridge.introspection.version_check import importing
 
     with importing():
-        from comity.dagster_bridge.dagster_facts.internals import is_step_process
+        from comity.dagster_bridge.introspection.internals import is_step_process
 
         if is_step_process() and not gc.get_freeze_count():
             # Otherwise our imports make Python search all of Dagster's objects for garbage, in each step.

@@ -17,35 +17,35 @@ from typing import Any, Final, cast
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
-from comity.dagster_bridge.dagster_facts.column_facts import column_notes
-from comity.dagster_bridge.dagster_facts.instance import project_instance
-from comity.dagster_bridge.dagster_facts.leaving_signs import weak_signs
-from comity.dagster_bridge.dagster_facts.project_managers import AssetLoader
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.lake_tables import InLake
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, asset_name
+from comity.dagster_bridge.introspection.column_facts import column_notes
+from comity.dagster_bridge.introspection.export_detection import weak_signs
+from comity.dagster_bridge.introspection.instance import project_instance
+from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import definitions_in
 from comity.dagster_bridge.projects.selection import ProjectError, selections_of
 from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
-from comity.node.client.forms import ColumnNoteForm, StepOutcome
-from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
+from comity.node.client.step_schemas import ColumnNoteForm, StepOutcome
+from comity.node.client.version_responses import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.spelling import AssetName, asset_word
-from comity.steps.course.asking import PERMITTED, decided, listed
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepError
+from comity.protocol.serialization.name_escaping import AssetName, asset_word
+from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.column_names import any_case
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.lifecycle.errors import StepError
+from comity.steps.lifecycle.permit_requests import PERMITTED, decided, listed
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
-from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import preview_of
-from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.column_names import any_case
-from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, with_shape
-from comity.steps.storage.port import UNBOUND, FileError, MeasuredVersion, Slot
+from comity.steps.node_access.preview_selection import preview_of
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.project_stores.stored_content import UNREAD, DataPlace, declared_content, with_shape
+from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError, pluralize
 
 WHY_CHARS: Final = 300

@@ -18,7 +18,7 @@ from typing import Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, location_of
 from comity.protocol.errors import ConfigError
 
 OUTCOME: Final = "ungoverned test"

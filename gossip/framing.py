@@ -15,7 +15,7 @@ from typing import Final
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import FRAME_BYTES_MAX, INT_MAX
-from comity.protocol.writing.encoding import decode_value, pack
+from comity.protocol.serialization.encoding import decode_value, pack
 
 FRAME_VERSION: Final = 1
 LENGTH_BYTES: Final = 4

@@ -28,12 +28,11 @@ from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.custom_types import TProtocol
 from libp2p.host.basic_host import BasicHost
 
-from comity.gossip.guests import GuestHandler
 from comity.gossip.http_proxy import Connect, ProxyError
+from comity.gossip.invitees import GuestHandler
 from comity.gossip.libp2p_coalitions import ACCEPTED, NAMED_GOSSIP, GossipHost, first_bytes, name_coalition
 from comity.gossip.libp2p_files import FILES, UNWILLING, FileRequests, PacedStream
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
-from comity.gossip.libp2p_guests import Libp2pGuests
 from comity.gossip.libp2p_host import (
     DIAL_S,
     MembersSwarm,
@@ -46,6 +45,7 @@ from comity.gossip.libp2p_host import (
     peer_id_of,
     running,
 )
+from comity.gossip.libp2p_invitees import Libp2pGuests
 from comity.gossip.libp2p_relay import Circuit, Circuits, RelayConsents, direct, open_stream, wait_for_reset
 from comity.gossip.streams import AnswerStream, RequestStream
 from comity.gossip.transport import (
@@ -64,7 +64,7 @@ from comity.gossip.transport import (
     no_files,
 )
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
 """Streams that name no coalition. Nodes of earlier releases know only these."""

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from comity.gossip.gossip import Gossip
-from comity.gossip.guests import GuestHandler
+from comity.gossip.invitees import GuestHandler
 from comity.gossip.transport import Handler, Peer, PeerEvent, PeerFault, PeerName, Reason, RequestError
 from comity.protocol.errors import ConfigError
 

@@ -17,7 +17,7 @@ import trio
 from comity.gossip.addresses import parse_address
 from comity.protocol.errors import ConfigError, TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX, IN_FLIGHT_MAX
-from comity.protocol.writing.identifiers import SpiffeId
+from comity.protocol.serialization.identifiers import SpiffeId
 
 PeerName: TypeAlias = str
 """A node's name, e.g. `spiffe://clinic-north.example/node/n1`."""

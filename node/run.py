@@ -26,26 +26,27 @@ from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
 from comity.node.api.context import ApiDependencies, RequestContext
 from comity.node.api.http_server import serve_on_socket
-from comity.node.api.period_ends import end_periods_within
 from comity.node.api.share_service import ShareService
-from comity.node.carrying import carry
+from comity.node.api.withdrawal_period_expiry import end_periods_within
 from comity.node.clock import Clock, RestartedClock, SystemClock
-from comity.node.coalition.covered_asset_notes import reach_of, write_note
+from comity.node.coalition.asset_coverage import reach_of, write_note
 from comity.node.coalition.invitations import Invitations, InvitingCoalition
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import Reach
-from comity.node.core.gossiping import GossipTask
+from comity.node.core.gossip_task import GossipTask
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import PeerTracker
 from comity.node.core.service import Service
 from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, Worker
-from comity.node.home.home import Home
-from comity.node.home.peer_proxy import connector
-from comity.node.home.shared_files import SharedFiles
 from comity.node.maintenance.coalition_store_repair import repair_twins
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.peer_proxy import connector
+from comity.node.node_dir.shared_files import SharedFiles
 from comity.node.notify.change_polling import Watch
-from comity.node.opening import (
+from comity.node.periodic_tasks import LOOK_EVERY_S, Upkeep
+from comity.node.pooling.site import Site
+from comity.node.startup import (
     HomeContents,
     note_reach,
     open_core,
@@ -54,23 +55,22 @@ from comity.node.opening import (
     read_home_contents,
     read_membership,
 )
-from comity.node.pooling.site import Site
 from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
+from comity.node.telemetry.instrumented_transport import RunningTransport, WatchedTransport, watched_handler
 from comity.node.telemetry.log_lines import rejoin_libp2p
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.node.telemetry.signals import ended_by_signal
 from comity.node.telemetry.systemd import Readiness
-from comity.node.telemetry.watched_transport import RunningTransport, WatchedTransport, watched_handler
-from comity.node.upkeep import LOOK_EVERY_S, Upkeep
+from comity.node.voucher_collector import carry
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 if TYPE_CHECKING:
     from comity.node.api.context import RequestContext
     from comity.node.notify.notifications import Notifier
-    from comity.node.page.app import Page, ShownCoalition
+    from comity.node.web_ui.app import Page, ShownCoalition
 
 __all__ = ["HomeContents", "MakeTransport", "Ready", "libp2p_transport", "read_home_contents", "run_node"]
 
@@ -373,7 +373,7 @@ class _Node:
         self._inviting[core.coalition.hex()] = InvitingCoalition(service, transport, part.upkeep.addresses)
         self._contexts[core.coalition] = self._request_context(service)
         if house.config.page_listen:
-            from comity.node.page.app import ShownCoalition
+            from comity.node.web_ui.app import ShownCoalition
 
             self._shown[core.coalition.hex()] = ShownCoalition(
                 service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners, self.site
@@ -552,10 +552,10 @@ class _Node:
     @cached_property
     def page(self) -> Page:
         """The web page for people. It exists even if the settings turn the page off."""
-        from comity.node.home.oidc_client import Provider
-        from comity.node.page.app import Page
-        from comity.node.page.reports import Reports
-        from comity.node.page.sessions import Sessions
+        from comity.node.node_dir.oidc_client import Provider
+        from comity.node.web_ui.app import Page
+        from comity.node.web_ui.reports import Reports
+        from comity.node.web_ui.sessions import Sessions
 
         config = self.house.config
         sessions = Sessions(trio.current_time, hours=config.page_session_hours)

@@ -23,8 +23,8 @@ import comity
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue
 from comity.node.api.app import api_document
 from comity.node.cli.authority import mcp_server
-from comity.node.client.agent_forms import TOOLS
-from comity.node.coalition import invitation_forms
+from comity.node.client.agent_schemas import TOOLS
+from comity.node.coalition import invitation_messages
 from surface import command_surface
 
 ROOT = Path(__file__).parents[1]
@@ -106,14 +106,14 @@ def test_fields_and_tags_of_serialized_types_match_snapshot():
 
 
 def test_invitation_files_keep_their_names(tmp_path):
-    invitation_forms.Folder(tmp_path).write(invitation_forms.Founders())
+    invitation_messages.Folder(tmp_path).write(invitation_messages.Founders())
     assert [path.name for path in tmp_path.iterdir()] == ["founders"]
     assert {
-        invitation_forms.Invitation: "invitation",
-        invitation_forms.Offer: "offer",
-        invitation_forms.Founders: "founders",
-        invitation_forms.Signed: "signed",
-    } == invitation_forms._FILE_NAMES
+        invitation_messages.Invitation: "invitation",
+        invitation_messages.Offer: "offer",
+        invitation_messages.Founders: "founders",
+        invitation_messages.Signed: "signed",
+    } == invitation_messages._FILE_NAMES
 
 
 def test_sealed_value_keeps_its_pickled_path():

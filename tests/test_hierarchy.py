@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from benches.hierarchy import LEAF, Hierarchy
 from comity.attestation.authority.authoring import NO_SALT
 from comity.protocol.bodies.execution import Item, ItemClass
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
 from regions import Border, above, recognition_of
 from stories import permit_of
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World

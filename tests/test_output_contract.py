@@ -23,8 +23,8 @@ import dbt_locations
 from agents import agent, serving
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import NotFoundError
-from comity.node.coalition.rule_lines import PERSONAL_RULE
-from comity.protocol.writing.spelling import column_as_written
+from comity.node.coalition.entry_settings import PERSONAL_RULE
+from comity.protocol.serialization.name_escaping import column_as_written
 from dagster_runs import failure
 from exec_runs import Bench
 from file_contents import text_of

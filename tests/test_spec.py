@@ -18,15 +18,15 @@ import pytest
 import typer.main
 
 from comity.attestation.bundles.roots import fingerprint, parse_roots
-from comity.attestation.judgement.weighting import combine
-from comity.attestation.machines.holdings import Holdings
+from comity.attestation.evaluation.weighting import combine
+from comity.attestation.state_machines.record_set import Holdings
 from comity.gossip import framing
 from comity.node.cli.app import app
 from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.exchange.frames import FeedFrame, encode_frame
 from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.kinds import KINDS
 from stories import Pooled
 from world import INSTITUTE, NORTH
 
@@ -284,7 +284,7 @@ def test_no_code_stands_twice_in_a_table() -> None:
 
 def test_reasons_of_approvals_are_in_the_page() -> None:
     """The values of `reason` in `approval_not_counted` are stable too."""
-    tree = ast.parse((ROOT / "attestation/judgement/approvals.py").read_text(encoding="utf-8"))
+    tree = ast.parse((ROOT / "attestation/evaluation/approvals.py").read_text(encoding="utf-8"))
     function = next(n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef) and n.name == "_approver")
     said = {
         n.value.value
@@ -298,7 +298,7 @@ def test_reasons_of_approvals_are_in_the_page() -> None:
 
 def test_reasons_of_striking_are_in_the_page() -> None:
     """The values of `reason` in `input_struck`."""
-    tree = ast.parse((ROOT / "attestation/judgement/adverse.py").read_text(encoding="utf-8"))
+    tree = ast.parse((ROOT / "attestation/evaluation/adverse.py").read_text(encoding="utf-8"))
     said = {
         text
         for node in ast.walk(tree)

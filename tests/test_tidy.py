@@ -192,7 +192,7 @@ def test_no_files_import_each_other_in_a_circle() -> None:
         for path in python_files(*ROOMS)
         if (text := path.read_text(encoding="utf-8"))
     }
-    assert "comity.steps.course.course" in sources
+    assert "comity.steps.lifecycle.step_lifecycle" in sources
     assert circle_in(sources) == []
 
 

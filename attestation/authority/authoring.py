@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.signing import Signer, sign_record
 from comity.attestation.authority.verification import KeyDirectory, verify
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import SALT_BYTES
-from comity.protocol.writing.body_decoding import B
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
-from comity.protocol.writing.identifiers import PRODUCTION
-from comity.protocol.writing.kinds import KIND_OF, KINDS
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.kinds import KIND_OF, KINDS
+from comity.protocol.serialization.verified import VerifiedRecord
 
 NO_SALT = bytes(SALT_BYTES)
 """The placeholder salt of a body that is not written yet. `Author.write` replaces it by the real salt."""

@@ -19,10 +19,10 @@ from comity.attestation.authority.signing import key_id
 from comity.protocol.bodies.execution import Intent, LaunchTicket
 from comity.protocol.bodies.governance import Credential, Taxonomy
 from comity.protocol.bodies.outcome import Need
-from comity.protocol.deciding.launch_tickets import ticket_named
+from comity.protocol.decision_inputs.launch_tickets import ticket_named
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.writing.identifiers import pattern_matches, pattern_within
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.identifiers import pattern_matches, pattern_within
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
 ReliedRecords: TypeAlias = Mapping[bytes, AnyRecord]
 
@@ -184,7 +184,7 @@ def ticket_for(
     the node itself. Every other subject signs a ticket with its own key. A ticket is good for one run, until it
     expires: the run that it names, or else the first run whose intent names the ticket.
     The ticket must also fit the intent's job and assets, and its purpose and partitions if the ticket names any. A
-    second run under one ticket is refused in `judgement/adverse.py`, not here.
+    second run under one ticket is refused in `evaluation/adverse.py`, not here.
     """
     own = chain.own
     if own.subject_kind == "automation" and key_id(own.key) == intent.header.key:

@@ -22,10 +22,10 @@ from comity.attestation.authority.verification import KeyDirectory, verify, veri
 from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, assemble, decode_record
-from comity.protocol.writing.spelling import AssetName
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, assemble, decode_record
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
 """The field of an epoch that every reader has to know: an older one would wait for a unanimous successor."""

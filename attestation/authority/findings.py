@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Outcome, Parameter, normal, union
-from comity.protocol.writing.verified import AnyRecord
+from comity.protocol.serialization.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ import nacl.exceptions
 
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.writing.envelope import (
+from comity.protocol.serialization.envelope import (
     PAYLOAD_TYPE,
     Header,
     Signature,
@@ -26,7 +26,7 @@ from comity.protocol.writing.envelope import (
     encode_header,
     pre_authentication_encoding,
 )
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey

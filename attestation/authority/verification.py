@@ -28,9 +28,9 @@ from comity.protocol.bodies.governance import (
 )
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.envelope import (
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.envelope import (
     PAYLOAD_TYPE,
     Header,
     Signature,
@@ -38,10 +38,10 @@ from comity.protocol.writing.envelope import (
     decode_record,
     pre_authentication_encoding,
 )
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.kinds import KINDS
-from comity.protocol.writing.spelling import with_article
-from comity.protocol.writing.verified import AnyRecord, Role, VerifiedRecord
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.kinds import KINDS
+from comity.protocol.serialization.name_escaping import with_article
+from comity.protocol.serialization.verified import AnyRecord, Role, VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from itertools import zip_longest
 from typing import Final, TypeAlias
 
-from comity.protocol.writing.envelope import Signature, SignedRecord
+from comity.protocol.serialization.envelope import Signature, SignedRecord
 
 PARKED_MAX: Final = 512
 """Waiting records of one source. Beyond this, the oldest is dropped; it is pulled again with its authority."""

@@ -14,14 +14,14 @@ from importlib import resources
 from typing import Final
 
 from comity.attestation.bundles.offline import case_of, read_unpinned
-from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.judge import judge
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
 from comity.protocol.bodies.execution import Vote
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import only
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import only
 
 NEWEST: Final = max(Edition)
 _RELEASED: Final = {

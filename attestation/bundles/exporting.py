@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
 from comity.attestation.authority.epochs import commits_of
-from comity.attestation.machines.holdings import Holdings
+from comity.attestation.state_machines.record_set import Holdings
 from comity.protocol.bodies.execution import Vote
-from comity.protocol.deciding.relied_records import with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import with_dependencies
 from comity.protocol.errors import VerificationError
 from comity.protocol.exchange.bundle import Bundle, governing_bodies
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import AnyRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord
 
 
 def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:

@@ -22,30 +22,30 @@ from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
-from comity.attestation.judgement.claims import read_version
-from comity.attestation.judgement.judge import code_counted, judge
-from comity.attestation.judgement.lineage import Certificates, actuation_problem
-from comity.attestation.judgement.recognition import VouchedOrigins, vouchings
-from comity.attestation.judgement.reporting_rights import links_above
-from comity.attestation.judgement.reviews import CountedStatements
-from comity.attestation.judgement.tally import is_superseded, refusal_problem
+from comity.attestation.evaluation.claims import read_version
+from comity.attestation.evaluation.evaluation_context import Case, Fault, Governance, Judgement
+from comity.attestation.evaluation.evaluator import code_counted, judge
+from comity.attestation.evaluation.lineage import Certificates, actuation_problem
+from comity.attestation.evaluation.recognition import VouchedOrigins, vouchings
+from comity.attestation.evaluation.reporting_rights import links_above
+from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.evaluation.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
-from comity.attestation.machines.cases import authority_ids
-from comity.attestation.machines.holdings import Holdings, require_rules
-from comity.attestation.machines.voter import vote_body
+from comity.attestation.state_machines.evaluation_context import authority_ids
+from comity.attestation.state_machines.record_set import Holdings, require_rules
+from comity.attestation.state_machines.voter import vote_body
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import Slot, accused_by, slot_of
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, ItemClass, Permit, Refusal, Start, Vote
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.relied_records import relied_on
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.record_dependencies import relied_on
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
 OnProgress: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""

@@ -13,12 +13,12 @@ from typing import Annotated, Final
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.limits import ROOTS_BYTES_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import Digest, Natural, ShortText, Timestamp, sha256
-from comity.protocol.writing.toml_document import ROOTS, TomlFormat, parse_toml
-from comity.protocol.writing.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import Digest, Natural, ShortText, Timestamp, sha256
+from comity.protocol.serialization.toml_document import ROOTS, TomlFormat, parse_toml
+from comity.protocol.serialization.toml_values import DATE, DIGEST, date_of, digest_of, quote, seconds_of
 
 FINGERPRINT_DIGITS: Final = 64
 FINGERPRINT_DIGITS_MIN: Final = 32

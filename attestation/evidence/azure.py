@@ -16,7 +16,7 @@ from comity.attestation.evidence import snp, tpm
 from comity.attestation.evidence.byte_readers import Cursor, compare_nonce, shown
 from comity.attestation.evidence.signatures import RsaKey
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import Quoted
 
 _BRACKETS_MAX: Final = 64
 """Bounds the depth of JSON, so that no result depends on the size of a stack."""

@@ -28,7 +28,7 @@ from comity.attestation.evidence.byte_readers import (
 )
 from comity.attestation.evidence.signatures import EcKey, Key, RsaKey
 from comity.attestation.evidence.verdict import UnsoundError
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 _CURVES: Final = {"1.2.840.10045.3.1.7": 256, "1.3.132.0.34": 384, "1.3.132.0.35": 521}
 _ECDSA: Final = {"1.2.840.10045.4.3.2": 256, "1.2.840.10045.4.3.3": 384, "1.2.840.10045.4.3.4": 512}

@@ -22,7 +22,7 @@ from comity.attestation.evidence.certificates import (
 )
 from comity.attestation.evidence.signatures import Key
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 
 AUTHORITIES_MAX: Final = 8
 """Authorities between a leaf and its root. Intel's TPMs have five."""

@@ -17,9 +17,9 @@ from comity.attestation.evidence.certificates import (
     name_text,
     read_file,
 )
-from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Quoted
+from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Quoted
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.encoding import decode
+from comity.protocol.serialization.encoding import decode
 
 
 def needed(kind: str, blob: bytes, files: Sequence[bytes]) -> list[int]:

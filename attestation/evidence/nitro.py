@@ -14,7 +14,7 @@ from comity.attestation.evidence.certificates import CertificatePool, certificat
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import signs
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import Quoted
 
 ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
 AGE_MAX: Final = 3 * 3600

@@ -12,7 +12,7 @@ from comity.attestation.evidence.certificates import Certificate, CertificatePoo
 from comity.attestation.evidence.chains import Chain, ChainSearch
 from comity.attestation.evidence.signatures import EcKey
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import Quoted
 
 ROOTS: Final = {
     bytes.fromhex("9f056bee44377e29308cb5ffa895bdfb62d18881fa6bed8d6f075b0204089cb9"): "milan",

@@ -13,8 +13,8 @@ from comity.attestation.evidence.certificates import CertificatePool, certificat
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, signs
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.evidence import Quoted
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.evidence import Quoted
+from comity.protocol.serialization.identifiers import sha256
 
 ROOTS: Final = (bytes.fromhex("a0af031289f5d5d4132f9186068a7fc13628633ba235777472e29b6b6c67a49e"),)
 ENCLAVE_SIGNER: Final = bytes.fromhex("dc9e2a7c6f948f17474e34a7fc43ed030f7c1563f1babddf6340c82e0e54a8c5")

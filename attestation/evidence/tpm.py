@@ -16,8 +16,8 @@ from comity.attestation.evidence.certificates import Certificate, CertificatePoo
 from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.evidence import PCRS, Quoted
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.evidence import PCRS, Quoted
+from comity.protocol.serialization.identifiers import sha256
 
 MAGIC: Final = b"\xffTCG"
 

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
 
 Check: TypeAlias = Literal[
     "form", "chain", "revocation", "signature", "machine", "nonce", "firmware", "debug", "configuration", "event_log",

@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import Final
 
 from comity.attestation.evidence.verdict import UnsoundError, Verdict, VerifierContext
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.evidence import Hardware, Quoted
 
 _MODULES: Final = {"tpm2": "tpm", "snp": "snp", "snp_vtpm": "azure", "tdx": "tdx", "nitro": "nitro"}
 _SNP_IGNORED: Final = "HOST_DATA, the firmware version at launch, and `--firmware alias-check`"

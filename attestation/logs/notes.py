@@ -16,7 +16,7 @@ from comity.attestation.authority.signing import ED25519, Signer, key_problem, v
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, NOTE_BYTES_MAX, NOTE_LINES_MAX
-from comity.protocol.writing.identifiers import DIGEST_BYTES, sha256
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
 
 SIGNS: Final = 1
 COSIGNS: Final = 4

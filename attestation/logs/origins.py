@@ -22,7 +22,7 @@ from comity.attestation.logs.notes import (
 )
 from comity.protocol.bodies.governance import NodeCertificate, PublicKey
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 
 _MEMBER_CHARS: Final = 170
 """Characters of a member's name in an origin, so that the origin fits a parameter of a record."""

@@ -17,7 +17,7 @@ from comity.attestation.logs.tree import EMPTY, is_consistent, roots_by
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 TWO_HISTORIES: Final = "two_histories"
 """The rule of the proof."""

@@ -15,7 +15,7 @@ from comity.attestation.policy.nesting_guard import RuleStatement
 from comity.protocol.bodies.outcome import Mode, Need, Obligation, Parameter
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, INT_MIN, NAME_BYTES_MAX
-from comity.protocol.writing.spelling import column_in_term
+from comity.protocol.serialization.name_escaping import column_in_term
 
 Terms: TypeAlias = tuple[tuple[str, dict[str, Parameter]], ...]
 """Codes, each with its parameters sorted by name."""

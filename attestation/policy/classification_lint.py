@@ -21,7 +21,7 @@ from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.writing.spelling import AssetName, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, parts_of
 
 Key: TypeAlias = tuple[str | int, ...]
 

@@ -22,8 +22,8 @@ from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Obligation, Parameter
-from comity.protocol.deciding.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
-from comity.protocol.writing.spelling import column_as_written, column_in_term, column_spelled
+from comity.protocol.decision_inputs.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.serialization.name_escaping import column_as_written, column_in_term, column_spelled
 
 DoubtText = tuple[str, str, str]
 """Code, message and hint."""

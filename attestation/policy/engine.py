@@ -21,9 +21,9 @@ from typing import Any, Final, TypeAlias
 import cedarpy
 import msgspec
 
-from comity.attestation.policy.classed_obligations import with_columns
 from comity.attestation.policy.exports import lines_of
 from comity.attestation.policy.nesting_guard import EngineError, adopt_deep_stack, engine_call, on_deep_stack
+from comity.attestation.policy.obligation_columns import with_columns
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
 from comity.protocol.bodies.execution import ColumnNote
 from comity.protocol.bodies.governance import Export
@@ -40,8 +40,8 @@ from comity.protocol.bodies.outcome import (
     ranges_of,
     union,
 )
-from comity.protocol.deciding.column_classes import PERSONAL, WITHOUT_CLASS
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.decision_inputs.column_classes import PERSONAL, WITHOUT_CLASS
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
     CHAIN_MAX,

@@ -14,7 +14,7 @@ from typing import Final
 
 from comity.protocol.bodies.execution import ColumnNote
 from comity.protocol.bodies.governance import Export
-from comity.protocol.deciding.column_classes import folded
+from comity.protocol.decision_inputs.column_classes import folded
 
 EXPORTS_KEPT_MAX: Final = 1_024
 """Exports whose folded names are cached: as many as one policy has."""

@@ -44,9 +44,9 @@ from comity.attestation.policy.vocabulary import (
 )
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Mode, Need
-from comity.protocol.deciding.code_reviews import CODE_REVIEW
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
-from comity.protocol.writing.spelling import column_as_written, column_in_term
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
 
 __all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
 

@@ -23,7 +23,7 @@ from comity.attestation.policy.rules import ParsedRules
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.value_obligations import (
+from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
     LISTS,
     PSEUDONYM,
@@ -33,8 +33,8 @@ from comity.protocol.deciding.value_obligations import (
     manner_of,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, asset_spelled, column_as_written
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, column_as_written
 
 _GUESSED: Final = {
     "birth(day|date)?|dob|born|geburt(s(tag|datum))?|geboren|naissance|nacimiento|date|datum": "to=year",

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
 from comity.attestation.policy.vocabulary import Glob, Kind, can_be_like, fits, glob, meets, with_above
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 
 CLOSED_UPWARDS: Final[frozenset[Kind]] = frozenset({"authority class", "data class"})
 """Kinds of classes. A set that holds a class also holds all classes that the class lies within."""

@@ -29,8 +29,8 @@ from comity.attestation.policy.nesting_guard import (
     on_deep_stack,
     read_statements,
 )
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.value_obligations import LISTS, PERIOD
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
 from comity.protocol.errors import DecodeError
 
 _cedarpy: Any = cedarpy

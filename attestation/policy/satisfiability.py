@@ -29,7 +29,7 @@ from comity.attestation.policy.vocabulary import (
     with_above,
 )
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.deciding.column_classes import PLAIN
+from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.limits import COLUMNS_MAX
 
 State: TypeAlias = Mapping[str, Domain]

@@ -17,7 +17,7 @@ from comity.attestation.policy.cedar_errors import nearest
 from comity.attestation.policy.engine import classes_above
 from comity.protocol.bodies.governance import AssetRule, Epoch, Policy, Taxonomy
 from comity.protocol.limits import CHAIN_MAX, COLUMNS_MAX, ITEMS_MAX, NAME_BYTES_MAX
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.identifiers import (
     AssetId,
     ClassName,
     Code,
@@ -27,7 +27,7 @@ from comity.protocol.writing.identifiers import (
     member_of,
     pattern_matches,
 )
-from comity.protocol.writing.spelling import AssetName, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, parts_of
 
 Kind: TypeAlias = Literal[
     "asset",

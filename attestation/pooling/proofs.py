@@ -12,14 +12,13 @@ import msgspec
 
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.judgement.claims import ReadableRecord, read_version
+from comity.attestation.evaluation.claims import ReadableRecord, read_version
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import Epoch, Policy
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import VerificationError
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.pooling.answer_checks import decode_answer_file
-from comity.protocol.pooling.figures import Answer
+from comity.protocol.pooling.aggregates import Answer
 from comity.protocol.pooling.files import FiguresFile, Proof
 from comity.protocol.pooling.merging import Pooled, pool_answers
 from comity.protocol.pooling.records import (
@@ -31,8 +30,9 @@ from comity.protocol.pooling.records import (
     offer_named,
     terms_digest,
 )
+from comity.protocol.pooling.response_validation import decode_answer_file
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.writing.body_decoding import B, DecodedRecord, decoded
+from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,16 +8,16 @@ from typing import Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import (
+from comity.dagster_bridge.introspection.internals import (
     DagsterInvariantViolationError,
     StepExecutionContext,
     evaluation_of,
     is_blocking,
 )
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, partition_of, partitions_of
+from comity.dagster_bridge.introspection.step_facts import name_in, partition_of, partitions_of
 from comity.node.client import CheckForm, NodeClient, NodeError
-from comity.protocol.writing.spelling import AssetSlot
-from comity.steps.course.errors import unavailable
+from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.steps.lifecycle.errors import unavailable
 from comity.steps.tables.formats import unwritable
 
 CHECK_NAME_MAX: Final = 255

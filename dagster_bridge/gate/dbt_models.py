@@ -18,15 +18,15 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
 from comity.node.client import LeftOut, PermittedOutput, SourcesForm, StepAnswer, TermForm
-from comity.node.client.value_forms import PermitValues
-from comity.protocol.writing.spelling import AssetName
+from comity.node.client.permit_values import PermitValues
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.plan import BuiltModel, Plan, Results, write_plan
-from comity.steps.storage.port import UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 LEFT_OUT_SAID_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""

@@ -11,24 +11,28 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import behind_view, belongs_in, name_of
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, keeps_by_run
-from comity.dagster_bridge.dagster_facts.project_managers import as_spark_frame, of_partition, partitions_in
-from comity.dagster_bridge.dagster_facts.resources import table_behind
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.dagster_bridge.introspection.asset_facts import behind_view, belongs_in, name_of
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, keeps_by_run
+from comity.dagster_bridge.introspection.project_io_managers import (
+    as_spark_frame,
+    of_partition,
+    partitions_in,
+)
+from comity.dagster_bridge.introspection.resources import table_behind
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
 from comity.node.client import NodeError, ReadAnswer, ReadForm, TermForm
 from comity.protocol.bodies.engine_media_types import is_in_engine, is_only_checked
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import has_member
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, missing, refusing, unanswered
+from comity.protocol.serialization.name_escaping import has_member
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.project_stores.kept_content import UNREAD, KeptInput, loaded_content
-from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.lifecycle.errors import ReadRefused, missing, refusing, unanswered
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.project_stores.stored_content import UNREAD, KeptInput, loaded_content
+from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, is_table
 
 

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext
-from comity.dagster_bridge.dagster_facts.returned_values import TELLING
-from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.engine_tables import place_digest
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.managed_output import slots_of
+from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext
+from comity.dagster_bridge.introspection.return_types import TELLING
+from comity.dagster_bridge.introspection.step_facts import name_in
 from comity.node.client import TermForm
-from comity.steps.course.engine_output import EngineOutput
-from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.exports import noting
 from comity.steps.engines.table import Query
+from comity.steps.lifecycle.engine_output import EngineOutput
+from comity.steps.lifecycle.errors import WriteRefused, refusing
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.storage.interfaces import MeasuredVersion
 
 if TYPE_CHECKING:
     from comity.steps.engines.publishing import PublishResult

@@ -9,28 +9,28 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_column
-from comity.dagster_bridge.dagster_facts.internals import AssetGraph, StepExecutionContext
-from comity.dagster_bridge.dagster_facts.resources import with_resource
-from comity.dagster_bridge.dagster_facts.returned_values import ReturnKind, origins_of
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate.output_stores import table_of
+from comity.dagster_bridge.introspection.asset_facts import belongs_in, subject_column
+from comity.dagster_bridge.introspection.internals import AssetGraph, StepExecutionContext
+from comity.dagster_bridge.introspection.resources import with_resource
+from comity.dagster_bridge.introspection.return_types import ReturnKind, origins_of
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, partitions_of
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
-from comity.node.client.forms import DatasetForm
 from comity.node.client.local_node import REALM
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import sha256
-from comity.steps.course.errors import WriteRefused, refusing
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.enforcement.checking import require_within
+from comity.steps.enforcement.obligations import count_obligations, require_alike
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.port import Engine
+from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
 from comity.steps.engines.table import Query, Table
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.obligations import count_obligations, require_alike
+from comity.steps.lifecycle.errors import WriteRefused, refusing
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.project_stores.kept_content import DATA, DataPlace
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.project_stores.stored_content import DATA, DataPlace
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:

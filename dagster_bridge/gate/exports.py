@@ -14,24 +14,24 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext, function_of
-from comity.dagster_bridge.dagster_facts.leaving_signs import (
+from comity.dagster_bridge.gate.dbt_models import DbtModels
+from comity.dagster_bridge.gate.engine_outputs import is_in_engine
+from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.export_detection import (
     WeakSigns,
     find_dbt_writes,
     suggest_export_in_step,
 )
-from comity.dagster_bridge.dagster_facts.returned_values import origins_of
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
-from comity.dagster_bridge.gate.dbt_models import DbtModels
-from comity.dagster_bridge.gate.engine_outputs import is_in_engine
-from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.introspection.internals import NoValueSentinel, StepExecutionContext, function_of
+from comity.dagster_bridge.introspection.return_types import origins_of
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
 from comity.node.client import NodeClient, PermittedOutput, StepAnswer, StepForm
-from comity.steps.course.errors import WriteRefused, refusing
-from comity.steps.course.exports import in_audit_mode, observe, send_audit_note
+from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import noting
-from comity.steps.engines.port import Engine
-from comity.steps.evidence.own_writes import own_writes
+from comity.steps.evidence.direct_writes import own_writes
+from comity.steps.lifecycle.errors import WriteRefused, refusing
+from comity.steps.lifecycle.exports import in_audit_mode, observe, send_audit_note
 from comity.steps.project_stores.enforceable import NO_ROWS, no_table
 
 

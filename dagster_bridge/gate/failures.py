@@ -20,7 +20,7 @@ import msgspec
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ComityError
-from comity.steps.course import errors
+from comity.steps.lifecycle import errors
 from comity.steps.tables.formats import as_sentence
 
 OUTCOME: Final = "comity/outcome"

@@ -27,28 +27,7 @@ from typing import Any, Final, NamedTuple
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
-from comity.dagster_bridge.dagster_facts.internals import (
-    ComputeWatch,
-    StepExecutionContext,
-    current_step,
-    gate_of,
-    ops_of,
-)
-from comity.dagster_bridge.dagster_facts.leaving_signs import WeakSigns
-from comity.dagster_bridge.dagster_facts.pooling_ops import pools
-from comity.dagster_bridge.dagster_facts.purposes import Purposes
-from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, Stores
-from comity.dagster_bridge.dagster_facts.run_previews import resolve_preview
-from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
-from comity.dagster_bridge.dagster_facts.step_facts import (
-    StepFacts,
-    assets_concerned,
-    check_step_mappings,
-    name_in,
-    step_facts,
-)
-from comity.dagster_bridge.gate.compared_values import compared, note_inputs_of_graph
+from comity.dagster_bridge.gate.copy_detection import compared, note_inputs_of_graph
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
 from comity.dagster_bridge.gate.exports import ObservedStep, note_model, send_if_unseen, warn_of_own_writes
 from comity.dagster_bridge.gate.failures import (
@@ -62,7 +41,28 @@ from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import columns_withheld
 from comity.dagster_bridge.gate.output_stores import UnboundOptions
 from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
-from comity.dagster_bridge.gate.watched_results import WatchedResults
+from comity.dagster_bridge.gate.result_inspector import WatchedResults
+from comity.dagster_bridge.introspection.asset_sources import Sources, listed
+from comity.dagster_bridge.introspection.export_detection import WeakSigns
+from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
+from comity.dagster_bridge.introspection.internals import (
+    ComputeWatch,
+    StepExecutionContext,
+    current_step,
+    gate_of,
+    ops_of,
+)
+from comity.dagster_bridge.introspection.pooling_ops import pools
+from comity.dagster_bridge.introspection.purposes import Purposes
+from comity.dagster_bridge.introspection.reversibility import NO_STORES, Stores
+from comity.dagster_bridge.introspection.run_previews import resolve_preview
+from comity.dagster_bridge.introspection.step_facts import (
+    StepFacts,
+    assets_concerned,
+    check_step_mappings,
+    name_in,
+    step_facts,
+)
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
     NodeClient,
@@ -76,7 +76,10 @@ from comity.node.client import (
 )
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
-from comity.steps.course.asking import (
+from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from comity.steps.evidence.sources import with_sources
+from comity.steps.lifecycle.errors import DENIED, StepRefused, unavailable
+from comity.steps.lifecycle.permit_requests import (
     GOES_AHEAD,
     INTENT_SHOWN,
     WAIT_SLICE_S,
@@ -86,15 +89,12 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
-from comity.steps.course.errors import DENIED, StepRefused, unavailable
-from comity.steps.evidence.measurement import CodeMeasurement, measure_context
-from comity.steps.evidence.sources import with_sources
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.launch_tickets import Requester, TicketFacts, authority, encoded_ticket
-from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
-from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import PREVIEW, PREVIEW_VARIABLE
-from comity.steps.project_stores.kept_content import DataPlace
+from comity.steps.node_access.node_location import NO_NODE, NodePlace, client_of
+from comity.steps.node_access.preview_selection import PREVIEW, PREVIEW_VARIABLE
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.project_stores.stored_content import DataPlace
 
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""

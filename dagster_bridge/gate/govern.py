@@ -12,8 +12,21 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, announce
-from comity.dagster_bridge.dagster_facts.internals import (
+from comity.dagster_bridge.gate.enforceability import engine_assets, unseen_assets
+from comity.dagster_bridge.gate.gate import Gate, GateOptions
+from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
+from comity.dagster_bridge.gate.partner_inputs import complete_partner_assets
+from comity.dagster_bridge.gate.project_stores import ProjectStores
+from comity.dagster_bridge.gate.trial_definitions import (
+    IO_MANAGER,
+    for_trial,
+    rebuild_definitions,
+    with_samples,
+)
+from comity.dagster_bridge.introspection.asset_sources import listed, sources_of
+from comity.dagster_bridge.introspection.export_detection import weak_signs
+from comity.dagster_bridge.introspection.gate_facts import GateFacts, announce
+from comity.dagster_bridge.introspection.internals import (
     assets_defs_of,
     gate_of,
     is_step_process,
@@ -26,24 +39,11 @@ from comity.dagster_bridge.dagster_facts.internals import (
     place_step_gates,
     remove_gate,
 )
-from comity.dagster_bridge.dagster_facts.leaving_signs import weak_signs
-from comity.dagster_bridge.dagster_facts.pooling_ops import pooled_assets
-from comity.dagster_bridge.dagster_facts.purposes import purposes_of
-from comity.dagster_bridge.dagster_facts.reversibility import KeepsVersions, stores_of
-from comity.dagster_bridge.dagster_facts.run_previews import install_preview_hooks, tag_ops
-from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
-from comity.dagster_bridge.dagster_facts.version_check import check_dagster
-from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
-from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, UnboundOptions, Writes
-from comity.dagster_bridge.gate.partner_inputs import complete_partner_assets
-from comity.dagster_bridge.gate.project_stores import ProjectStores
-from comity.dagster_bridge.gate.trial_definitions import (
-    IO_MANAGER,
-    for_trial,
-    rebuild_definitions,
-    with_samples,
-)
+from comity.dagster_bridge.introspection.pooling_ops import pooled_assets
+from comity.dagster_bridge.introspection.purposes import purposes_of
+from comity.dagster_bridge.introspection.reversibility import KeepsVersions, stores_of
+from comity.dagster_bridge.introspection.run_previews import install_preview_hooks, tag_ops
+from comity.dagster_bridge.introspection.version_check import check_dagster
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.local_node import OUTSIDE, LocalNode
@@ -58,9 +58,9 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.sources import sources_form
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.launch_tickets import Requester, who_asks
-from comity.steps.node_access.node_place import NodePlace, chosen_place
-from comity.steps.node_access.preview_choice import PREVIEW, preview_of
-from comity.steps.project_stores.kept_content import DataPlace
+from comity.steps.node_access.node_location import NodePlace, chosen_place
+from comity.steps.node_access.preview_selection import PREVIEW, preview_of
+from comity.steps.project_stores.stored_content import DataPlace
 from comity.steps.storage.disk.local_paths import local_path
 
 log = logging.getLogger(__name__)

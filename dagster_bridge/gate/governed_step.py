@@ -14,15 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import is_virtual
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
-from comity.dagster_bridge.dagster_facts.partitionings import describe_partitions
-from comity.dagster_bridge.dagster_facts.project_managers import copied_from, newest_value, place_of_output
-from comity.dagster_bridge.dagster_facts.returned_values import origins_of
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
-from comity.dagster_bridge.gate.enforceable import require_enforceable
+from comity.dagster_bridge.gate.enforceability import require_enforceable
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
@@ -38,19 +32,25 @@ from comity.dagster_bridge.gate.output_stores import (
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.subject_columns import require_indexable
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
+from comity.dagster_bridge.introspection.asset_facts import is_virtual
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, reports_values
+from comity.dagster_bridge.introspection.partitionings import describe_partitions
+from comity.dagster_bridge.introspection.project_io_managers import copied_from, newest_value, place_of_output
+from comity.dagster_bridge.introspection.return_types import origins_of
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, asset_spelled
-from comity.steps.course.asking import PERMITTED
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
-from comity.steps.course.starts import slot_of
-from comity.steps.course.versions import NewVersion
+from comity.protocol.serialization.name_escaping import AssetName, asset_spelled
+from comity.steps.enforcement.obligations import withholds
 from comity.steps.engines.table import Query, Table
-from comity.steps.permits.obligations import withholds
+from comity.steps.lifecycle.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing, refusing
+from comity.steps.lifecycle.permit_requests import PERMITTED
+from comity.steps.lifecycle.starts import slot_of
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit, no_table
-from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
-from comity.steps.storage.port import Slot
+from comity.steps.project_stores.stored_content import DATA, DataPlace, KeptInput, declared_content
+from comity.steps.storage.interfaces import Slot
 
 if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
@@ -356,7 +356,7 @@ class GovernedStep(Course):
         value = untyped.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else untyped
         if not declared or isinstance(value, Query):
             return False
-        from comity.steps.tables.seen_tables import columns_in
+        from comity.steps.tables.table_inspection import columns_in
 
         return not declared.issuperset(columns_in(value) or ())
 

@@ -9,19 +9,23 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.lake_managers import lake_kind, lake_of, mode_of, partition_of
-from comity.dagster_bridge.dagster_facts.project_managers import is_database, partitions_in, storing_context
 from comity.dagster_bridge.gate.output_stores import kept_by, manager_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.lake_managers import lake_kind, lake_of, mode_of, partition_of
+from comity.dagster_bridge.introspection.project_io_managers import (
+    is_database,
+    partitions_in,
+    storing_context,
+)
 from comity.node.client import TermForm
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.project_stores.enforceable import OutputUnderPermit
-from comity.steps.project_stores.kept_content import loaded_content
-from comity.steps.storage.port import LAKE_TABLE, MeasuredVersion
+from comity.steps.project_stores.stored_content import loaded_content
+from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
 
 if TYPE_CHECKING:
-    from comity.steps.lakes.port import Lake
+    from comity.steps.lakes.snapshot import Lake
     from comity.steps.lakes.writing import LakeOutput
 
 

@@ -8,22 +8,22 @@ from typing import Any, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.lake_managers import mode_of
-from comity.dagster_bridge.dagster_facts.project_managers import replaces_whole, storing_context
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import subjects_of
-from comity.protocol.writing.spelling import with_article
-from comity.steps.course.output import KeptOutput
-from comity.steps.course.saved_output import SavedOutput
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.lake_managers import mode_of
+from comity.dagster_bridge.introspection.project_io_managers import replaces_whole, storing_context
+from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
+from comity.protocol.serialization.name_escaping import with_article
 from comity.steps.dbt.plan import BuiltModel
 from comity.steps.engines.restricting import withheld_report
+from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.saved_output import SavedOutput
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.kept_content import declared_content
-from comity.steps.storage.port import UNBOUND, MeasuredVersion, Slot, with_older_rows
+from comity.steps.project_stores.stored_content import declared_content
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, Slot, with_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, named_inputs
 from comity.dagster_bridge.gate.failures import Metadata, term_values
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.step_facts import name_in, named_inputs
 from comity.node.client import RefusalForm
 from comity.protocol.bodies.engine_media_types import enforcement_of
-from comity.steps.course.versions import NewVersion
-from comity.steps.course.withheld_messages import withheld_sentences
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.lifecycle.withheld_messages import withheld_sentences
 
 RECORD: Final = "comity/record"
 """Materialization metadata. The ID of the signed record, or the ID for each partition if the step wrote several

@@ -14,15 +14,15 @@ from typing import Any, Literal, Protocol, TypeAlias, get_args, runtime_checkabl
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.project_managers import files_of, partitions_in
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.project_io_managers import files_of, partitions_in
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.course.course import Course
-from comity.steps.course.errors import WriteRefused
 from comity.steps.engines.table import Table
-from comity.steps.project_stores.kept_content import DATA, UNREAD, DataPlace, file_content, loaded_content
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.lifecycle.errors import WriteRefused
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.project_stores.stored_content import DATA, UNREAD, DataPlace, file_content, loaded_content
+from comity.steps.storage.interfaces import MeasuredVersion
 
 Reads: TypeAlias = Literal["refuse", "declared", "allow"]
 Writes: TypeAlias = Literal["refuse", "recorded", "allow"]

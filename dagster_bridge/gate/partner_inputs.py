@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SHARED
-from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, place_asset_filter
-from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
+from comity.dagster_bridge.introspection.internals import assets_defs_of, place_asset_filter
+from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING
 
 UNAVAILABLE: Final = "comity/unavailable"
 """Metadata on a partner's asset. The reason why steps couldn't read the asset, or one of its partitions, at the time

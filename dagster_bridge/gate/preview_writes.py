@@ -10,14 +10,14 @@ import ast
 from collections.abc import Iterator
 from typing import Any, Final, get_origin
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, function_of, keeps_by_run
-from comity.dagster_bridge.dagster_facts.project_managers import folder_of_values
-from comity.dagster_bridge.dagster_facts.returned_values import SCOPES, syntax_of
-from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.output_stores import BindsContent, PreviewWrites, manager_of, writer_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, function_of, keeps_by_run
+from comity.dagster_bridge.introspection.project_io_managers import folder_of_values
+from comity.dagster_bridge.introspection.return_types import SCOPES, syntax_of
+from comity.dagster_bridge.introspection.step_facts import name_in
 from comity.node.client import TermForm
 from comity.node.client.local_node import REALM, LocalNode, is_listening
-from comity.steps.course.errors import StepRefused
+from comity.steps.lifecycle.errors import StepRefused
 
 _RESULT: Final = "MaterializeResult"
 _REPORTS: Final = frozenset(

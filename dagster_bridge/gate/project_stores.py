@@ -16,28 +16,10 @@ from typing import Any, Final, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import is_partners
-from comity.dagster_bridge.dagster_facts.internals import (
-    ComputeGate,
-    NoValueSentinel,
-    Shield,
-    StepExecutionContext,
-    add_partition_metadata,
-    as_storing,
-    drop_attached,
-)
-from comity.dagster_bridge.dagster_facts.project_managers import (
-    files_of,
-    keep_open,
-    of_partition,
-    partitions_in,
-    replace_at_once,
-)
-from comity.dagster_bridge.dagster_facts.step_facts import input_key, metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate import engine_outputs
-from comity.dagster_bridge.gate.compared_values import with_value
+from comity.dagster_bridge.gate.copy_detection import with_value
 from comity.dagster_bridge.gate.dbt_models import say_set_aside
-from comity.dagster_bridge.gate.enforceable import refused_late
+from comity.dagster_bridge.gate.enforceability import refused_late
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.exports import note_model
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
@@ -47,20 +29,38 @@ from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.managed_output import ManagedOutput, ModelOutput, slots_of
 from comity.dagster_bridge.gate.output_metadata import say_left_out, written_metadata
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
+from comity.dagster_bridge.gate.result_inspector import RESERVED
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed
-from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
+from comity.dagster_bridge.introspection.asset_facts import is_partners
+from comity.dagster_bridge.introspection.internals import (
+    ComputeGate,
+    NoValueSentinel,
+    Shield,
+    StepExecutionContext,
+    add_partition_metadata,
+    as_storing,
+    drop_attached,
+)
+from comity.dagster_bridge.introspection.project_io_managers import (
+    files_of,
+    keep_open,
+    of_partition,
+    partitions_in,
+    replace_at_once,
+)
+from comity.dagster_bridge.introspection.step_facts import input_key, metadata_in, name_in, partitions_of
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
-from comity.steps.course.output import KeptOutput
-from comity.steps.course.saved_output import noting_append
-from comity.steps.course.versions import NewVersion
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.table import Query
-from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, refusing, unusable
+from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.lifecycle.saved_output import noting_append
+from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at
-from comity.steps.storage.port import MeasuredVersion, WrittenFile
+from comity.steps.project_stores.stored_content import UNREAD, KeptInput, data_at
+from comity.steps.storage.interfaces import MeasuredVersion, WrittenFile
 from comity.steps.tables.formats import UnwritableError, as_sentence, is_batch_frame
 
 _NOT_BOUND: Final[Metadata] = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}

@@ -7,16 +7,16 @@ from typing import Any, Final, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import SHARED, declared_of
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.project_managers import is_default_manager, partitions_in
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.failures import InputMissing
 from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.introspection.asset_facts import SHARED, declared_of
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.project_io_managers import is_default_manager, partitions_in
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in
 from comity.node.client import TermForm
-from comity.steps.course.errors import ReadRefused, missing, refusing
-from comity.steps.project_stores.kept_content import DATA
-from comity.steps.storage.port import FileMissingError, words_of
+from comity.steps.lifecycle.errors import ReadRefused, missing, refusing
+from comity.steps.project_stores.stored_content import DATA
+from comity.steps.storage.interfaces import FileMissingError, words_of
 from comity.steps.tables.formats import UnwritableError, as_sentence, is_spark
 
 COLUMNS: Final = "columns"

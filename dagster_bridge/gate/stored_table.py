@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.lake_managers import mode_of
-from comity.dagster_bridge.dagster_facts.project_managers import (
+from comity.dagster_bridge.gate.output_stores import kept_by
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.lake_managers import mode_of
+from comity.dagster_bridge.introspection.project_io_managers import (
     files_of,
     has_files,
     is_database,
@@ -24,18 +25,17 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     storing_context,
     table_kept,
 )
-from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
-from comity.protocol.writing.spelling import with_article
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.kept_content import UNREAD, KeptTable, with_shape
-from comity.steps.storage.port import UNBOUND, MeasuredVersion
+from comity.steps.project_stores.stored_content import UNREAD, KeptTable, with_shape
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.lakes.writing import LakeOutput
-    from comity.steps.tables.seen_tables import SeenTable
+    from comity.steps.tables.table_inspection import SeenTable
 
 
 def value_to_store(
@@ -74,7 +74,7 @@ def value_to_store(
     value = lakes[0].fitted(value, handed_over.restricted)
     if handed_over.is_counted:
         return value, handed_over
-    from comity.steps.tables.seen_tables import with_count
+    from comity.steps.tables.table_inspection import with_count
 
     value, count = with_count(value)
     return value, replace(handed_over, count=count)
@@ -177,7 +177,7 @@ def _table_in_store(
     partition: str,
 ) -> tuple[SeenTable | None, str]:
     """The table that the store has now, or why Comity sees none. `loaded` is `UNREAD` if only files were hashed."""
-    from comity.steps.tables.seen_tables import seen_in
+    from comity.steps.tables.table_inspection import seen_in
 
     if is_batch_frame(value):
         table = _table_in_spark(value, manager, loading, paths[partition] if paths else loaded)
@@ -191,7 +191,7 @@ def _table_in_store(
 def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> SeenTable | None:
     """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
     from comity.steps.project_stores.spark_frames import with_all_columns
-    from comity.steps.tables.seen_tables import seen_at, seen_in
+    from comity.steps.tables.table_inspection import seen_at, seen_in
 
     if is_batch_frame(kept):
         return seen_in(with_all_columns(frame, lambda: manager.load_input(loading)))
@@ -209,7 +209,7 @@ def _table_in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: An
 
 def _table_in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[SeenTable | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
-    from comity.steps.tables.seen_tables import seen_at, seen_in
+    from comity.steps.tables.table_inspection import seen_at, seen_in
 
     # A reader of a folder may take the columns of the first file for those of all.
     if (table := seen_at(path, csv=False)) is not None:

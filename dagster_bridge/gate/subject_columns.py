@@ -10,15 +10,15 @@ from typing import Any, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import SUBJECT, declared_of, subject_column
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate.output_stores import manager_of
+from comity.dagster_bridge.introspection.asset_facts import SUBJECT, declared_of, subject_column
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.dagster_bridge.introspection.step_facts import metadata_in, name_in, partitions_of
 from comity.node.client import StepAnswer, TermForm
-from comity.node.subjects.subject_index import Subjects
-from comity.protocol.writing.spelling import with_article
-from comity.steps.course.errors import WriteRefused
+from comity.node.data_subjects.subject_index import Subjects
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 
 

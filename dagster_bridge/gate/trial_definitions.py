@@ -13,13 +13,13 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
-from comity.dagster_bridge.dagster_facts.gate_facts import GATE_PREFIX
 from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.partner_inputs import find_undefined_inputs
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
+from comity.dagster_bridge.introspection.gate_facts import GATE_PREFIX
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE, LocalNode
-from comity.steps.course.errors import InputMissing
+from comity.steps.lifecycle.errors import InputMissing
 from comity.steps.tables.formats import FORMATS, Format, UnwritableError
 
 IO_MANAGER: Final = "io_manager"

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.step_facts import partition_of
+from comity.dagster_bridge.introspection.step_facts import partition_of
 
 StrippedResult: TypeAlias = tuple[object, int]
 """A result with its value alone, and how many entries were taken out."""

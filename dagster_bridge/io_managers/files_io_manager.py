@@ -19,7 +19,7 @@ from comity.steps.storage.disk.local_paths import local_setting
 from comity.steps.storage.exchange.settings import locations_setting
 from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import Slot, StoredVersion, WrittenFile
+from comity.steps.storage.interfaces import Slot, StoredVersion, WrittenFile
 
 log = logging.getLogger("comity.dagster_bridge")
 

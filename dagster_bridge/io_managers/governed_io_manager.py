@@ -17,21 +17,6 @@ from typing import Any, ClassVar, Final, TypeVar, cast, overload
 import dagster as dg
 from pydantic import Field
 
-from comity.dagster_bridge.dagster_facts.asset_facts import (
-    PARTITION_EXPR,
-    asset_name,
-    declared_of,
-    is_partners,
-)
-from comity.dagster_bridge.dagster_facts.internals import (
-    DagsterInvariantViolationError,
-    StepExecutionContext,
-    add_partition_metadata,
-    current_step,
-    gate_of,
-    pickling_manager,
-)
-from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, instance_of, partitions_in
 from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import GovernedStep
@@ -42,25 +27,40 @@ from comity.dagster_bridge.gate.output_metadata import (
     written_metadata,
 )
 from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED, input_value
+from comity.dagster_bridge.introspection.asset_facts import (
+    PARTITION_EXPR,
+    asset_name,
+    declared_of,
+    is_partners,
+)
+from comity.dagster_bridge.introspection.internals import (
+    DagsterInvariantViolationError,
+    StepExecutionContext,
+    add_partition_metadata,
+    current_step,
+    gate_of,
+    pickling_manager,
+)
+from comity.dagster_bridge.introspection.project_io_managers import PickledValues, instance_of, partitions_in
 from comity.dagster_bridge.io_managers.sealed_values import SealedValue, opened_value, sealed_value
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import with_article
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, WriteRefused, missing, refusing, unusable
-from comity.steps.course.reading import KeyOf, opened, verified
-from comity.steps.course.saved_output import noting_append
-from comity.steps.course.staged_output import StagedOutput
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.enforcement.obligations import changes_values, withheld_groups
+from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, missing, refusing, unusable
+from comity.steps.lifecycle.reading import KeyOf, opened, verified
+from comity.steps.lifecycle.saved_output import noting_append
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.node_place import NodePlace, client_of, node_place
-from comity.steps.permits.obligations import changes_values, withheld_groups
+from comity.steps.node_access.node_location import NodePlace, client_of, node_place
 from comity.steps.storage.disk.asset_folder import INTERMEDIATE_FOLDER
 from comity.steps.storage.disk.file_system import make_private
 from comity.steps.storage.exchange.partner_copies import CopyFailedError
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.port import (
+from comity.steps.storage.interfaces import (
     FileError,
     FileMissingError,
     MeasuredVersion,

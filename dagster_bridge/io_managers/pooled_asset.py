@@ -9,35 +9,35 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import (
-    StepExecutionContext,
-    add_partition_metadata,
-    current_step,
-    gate_of,
-)
-from comity.dagster_bridge.dagster_facts.pooling_ops import pooling, pools
-from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, storing_context
-from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.engine_tables import TRIAL
 from comity.dagster_bridge.gate.failures import as_failures, failure_of
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT
 from comity.dagster_bridge.gate.output_metadata import RECORD
 from comity.dagster_bridge.gate.output_stores import manager_of
+from comity.dagster_bridge.introspection.internals import (
+    StepExecutionContext,
+    add_partition_metadata,
+    current_step,
+    gate_of,
+)
+from comity.dagster_bridge.introspection.pooling_ops import pooling, pools
+from comity.dagster_bridge.introspection.project_io_managers import PickledValues, storing_context
+from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
+from comity.dagster_bridge.introspection.step_facts import name_in, partitions_of
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import TermForm
 from comity.node.client.local_node import LocalNode
 from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
-from comity.steps.course.asking import require_wait
-from comity.steps.course.errors import StepDeferred, StepRefused
-from comity.steps.storage.port import Slot
+from comity.steps.lifecycle.errors import StepDeferred, StepRefused
+from comity.steps.lifecycle.permit_requests import require_wait
+from comity.steps.storage.interfaces import Slot
 from comity.steps.tables.formats import as_sentence
 
 if TYPE_CHECKING:
-    from comity.steps.pooling.asking import Outcome, PoolRequest
+    from comity.steps.pooling.requester import Outcome, PoolRequest
 
 QUESTION: Final = "comity/question"
 """Materialization metadata for a pooled asset. The ID of the pooled query."""
@@ -102,7 +102,7 @@ def pooled_asset(  # every option has a default; nobody gives them by position
     members = sorted(set(sites))
 
     def pool() -> Any:
-        from comity.steps.pooling.asking import PoolRequest
+        from comity.steps.pooling.requester import PoolRequest
 
         with as_failures():
             try:
@@ -197,7 +197,7 @@ def _production_gate(context: StepExecutionContext) -> Gate:
 
 
 def _pooled(context: StepExecutionContext, gate: Gate, wish: PoolRequest, coalition: str) -> Outcome:
-    from comity.steps.pooling.asking import pooled, site_state_text
+    from comity.steps.pooling.requester import pooled, site_state_text
 
     try:
         client = gate.client().within(coalition)

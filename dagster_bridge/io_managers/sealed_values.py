@@ -11,8 +11,8 @@ from pathlib import Path
 
 from comity.node.client import TermForm
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, salted
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, refusing
+from comity.steps.lifecycle.errors import ReadRefused, refusing
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.storage.disk.sealed_files import sealed_in, sealing
 
 

@@ -18,7 +18,8 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.instance import (
+from comity.dagster_bridge.gate.failures import INTENT, NEEDS
+from comity.dagster_bridge.introspection.instance import (
     OPEN,
     RunQueueConfig,
     WorkerStatus,
@@ -31,7 +32,6 @@ from comity.dagster_bridge.dagster_facts.instance import (
     tell,
     with_hold,
 )
-from comity.dagster_bridge.gate.failures import INTENT, NEEDS
 from comity.dagster_bridge.launch.decision import Decision, StepDecision
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.run_tags_and_log import (

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from comity.node.client import ExplainAnswer, LaunchAnswer, StepAnswer, TermForm
-from comity.node.client.forms import StepOutcome
-from comity.protocol.writing.spelling import AssetSlot
-from comity.steps.course.asking import PERMITTED, UNDECIDED
+from comity.node.client.step_schemas import StepOutcome
+from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.steps.lifecycle.permit_requests import PERMITTED, UNDECIDED
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep
+    from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, PlannedStep
 
 RunAction: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
 

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGatesError, gate_facts
-from comity.dagster_bridge.dagster_facts.instance import (
+from comity.dagster_bridge.gate.failures import OUTCOME
+from comity.dagster_bridge.introspection.gate_facts import GateFacts, SeveralGatesError, gate_facts
+from comity.dagster_bridge.introspection.instance import (
     CheckRunHealthResult,
     ConfigurableClass,
     ConfigurableClassData,
@@ -32,12 +33,11 @@ from comity.dagster_bridge.dagster_facts.instance import (
     retry_tags,
     tell,
 )
-from comity.dagster_bridge.dagster_facts.internals import location_of
-from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, assets_concerned, launch_facts
-from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY, Purposes
-from comity.dagster_bridge.dagster_facts.run_previews import resolve_preview, tag_run
-from comity.dagster_bridge.dagster_facts.step_facts import configuration_of, continued_run, resumed_runs
-from comity.dagster_bridge.gate.failures import OUTCOME
+from comity.dagster_bridge.introspection.internals import location_of
+from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, assets_concerned, launch_facts
+from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY, Purposes
+from comity.dagster_bridge.introspection.run_previews import resolve_preview, tag_run
+from comity.dagster_bridge.introspection.step_facts import configuration_of, continued_run, resumed_runs
 from comity.dagster_bridge.launch.decision import PROCEED, Decision, decide, held, refused
 from comity.dagster_bridge.launch.narrowing import create_parts, parts_of
 from comity.dagster_bridge.launch.run_tags_and_log import (
@@ -76,11 +76,11 @@ from comity.node.launching.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of, node_place
-from comity.steps.node_access.preview_choice import PREVIEW
+from comity.steps.node_access.node_location import NO_NODE, NodePlace, client_of, node_place
+from comity.steps.node_access.preview_selection import PREVIEW
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.dagster_facts.instance import Workspace
+    from comity.dagster_bridge.introspection.instance import Workspace
 
 ASK_WAIT_S: Final = 4.0
 """How long a launch waits for decisions. Members that are online have voted by then. If votes are missing, the run is

@@ -15,23 +15,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.instance import (
+from comity.dagster_bridge.introspection.instance import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
     create_run,
     planned_job,
 )
-from comity.dagster_bridge.dagster_facts.launch_facts import partitions_among
-from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
-from comity.dagster_bridge.dagster_facts.step_facts import CONTINUES_TAG, continued_run
+from comity.dagster_bridge.introspection.launch_facts import partitions_among
+from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
+from comity.dagster_bridge.introspection.step_facts import CONTINUES_TAG, continued_run
 from comity.node.client import continuation_of
 from comity.node.launching.ticket_tags import is_ticket_tag
-from comity.protocol.writing.spelling import AssetSlot
+from comity.protocol.serialization.name_escaping import AssetSlot
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.dagster_facts.instance import Workspace
-    from comity.dagster_bridge.dagster_facts.internals import AssetGraph
-    from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts
+    from comity.dagster_bridge.introspection.instance import Workspace
+    from comity.dagster_bridge.introspection.internals import AssetGraph
+    from comity.dagster_bridge.introspection.launch_facts import LaunchFacts
 
 OWN_PREFIX: Final = "comity/"
 _SYSTEM_PREFIX: Final = ".dagster/"

@@ -16,7 +16,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, VOTES, Metadata, term_values
 from comity.dagster_bridge.launch.decision import Decision, StepDecision
 from comity.node.client import ExplainAnswer, StepAnswer
-from comity.steps.course.asking import UNDECIDED
+from comity.steps.lifecycle.permit_requests import UNDECIDED
 
 HOLD_TAG: Final = "comity/hold"
 """Run tag. `held` while the run is paused and waiting for a decision, and `released` afterward."""

@@ -15,25 +15,25 @@ from typing import Any, Final, TypeAlias, TypeVar
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SHARED
-from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA
-from comity.dagster_bridge.dagster_facts.partitionings import build_partitions
-from comity.dagster_bridge.dagster_facts.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
 from comity.dagster_bridge.gate.failures import term_values
 from comity.dagster_bridge.gate.partner_inputs import UNAVAILABLE
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, SHARED
+from comity.dagster_bridge.introspection.column_facts import COLUMN_SCHEMA
+from comity.dagster_bridge.introspection.partitionings import build_partitions
+from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, AssetSlot, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, parts_of
 from comity.steps.evidence.measurement import CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
-from comity.steps.node_access.node_place import NodePlace, client_of, is_local, node_place
-from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.node_location import NodePlace, client_of, is_local, node_place
+from comity.steps.node_access.retrying_client import PatientClient
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange
 from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import FORMATS
 
 CACHE_FILE: Final = "partner-assets.json"

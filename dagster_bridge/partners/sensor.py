@@ -13,16 +13,16 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import name_of
-from comity.dagster_bridge.dagster_facts.internals import partition_loading_context
+from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.internals import partition_loading_context
 from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
 from comity.dagster_bridge.partners.target_partitions import map_to_target
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, parts_of
-from comity.steps.node_access.node_place import is_local
+from comity.protocol.serialization.name_escaping import AssetName, parts_of
+from comity.steps.node_access.node_location import is_local
 from comity.steps.storage.exchange.settings import Locations, shared_locations
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 
 INTERVAL_S: Final = 30
 """The interval of Dagster's own sensors. Each look only asks the organization's own node."""

@@ -7,9 +7,9 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import name_of
-from comity.dagster_bridge.dagster_facts.partner_mappings import has_unknown_partitioning
 from comity.dagster_bridge.gate.shared_tables import MISSING_ALLOWED
+from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.partner_mappings import has_unknown_partitioning
 
 
 def map_to_target(job: dg.JobDefinition, asset: str, versions: Mapping[str, str]) -> dict[str, str]:

@@ -9,24 +9,24 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import asset_name
-from comity.dagster_bridge.dagster_facts.instance import project_instance
-from comity.dagster_bridge.dagster_facts.internals import variables_in
-from comity.dagster_bridge.dagster_facts.lake_managers import lake_of
-from comity.dagster_bridge.dagster_facts.project_managers import AssetLoader, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.introspection.asset_facts import asset_name
+from comity.dagster_bridge.introspection.instance import project_instance
+from comity.dagster_bridge.introspection.internals import variables_in
+from comity.dagster_bridge.introspection.lake_managers import lake_of
+from comity.dagster_bridge.introspection.project_io_managers import AssetLoader, for_partition
 from comity.dagster_bridge.io_managers.governed_io_manager import KEY_OF
 from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.loading import definitions_in
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.serialization.name_escaping import asset_spelled
 from comity.steps.agent_queries.sources import WantedPartition, table_in
 from comity.steps.engines.reading import is_of_rows, loaded_as
 from comity.steps.engines.table import Table
-from comity.steps.project_stores.kept_content import UNREAD, DataPlace, loaded_content
+from comity.steps.project_stores.stored_content import UNREAD, DataPlace, loaded_content
 from comity.steps.storage.disk.asset_folder import read_own
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED
 
 

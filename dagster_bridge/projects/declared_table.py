@@ -9,17 +9,17 @@ from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_column
-from comity.dagster_bridge.dagster_facts.resources import with_resource
-from comity.dagster_bridge.dagster_facts.returned_values import origins_in
+from comity.dagster_bridge.introspection.asset_facts import belongs_in, subject_column
+from comity.dagster_bridge.introspection.resources import with_resource
+from comity.dagster_bridge.introspection.return_types import origins_in
 from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import PartitionFilter, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.reading import is_of_rows
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.engines.table import Table
-from comity.steps.storage.port import UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import variables_in
 from comity.dagster_bridge.gate.trial_definitions import with_samples
+from comity.dagster_bridge.introspection.internals import variables_in
 from comity.dagster_bridge.projects.selection import ProjectError
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for

@@ -30,13 +30,13 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
-from comity.dagster_bridge.dagster_facts.internals import ops_of, remove_gate
 from comity.dagster_bridge.gate.engine_tables import TRIAL
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY
+from comity.dagster_bridge.introspection.internals import ops_of, remove_gate
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.projects.loading import (
     loaded,
@@ -52,7 +52,7 @@ from comity.dagster_bridge.projects.selection import (
 from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
 from comity.protocol.errors import ConfigError
 from comity.steps.engines.table import Table
-from comity.steps.project_stores.kept_content import DATA
+from comity.steps.project_stores.stored_content import DATA
 from comity.steps.storage.disk.asset_folder import SIDECAR_ENDING
 
 FRAMES_MAX: Final = 6

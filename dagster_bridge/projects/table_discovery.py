@@ -15,16 +15,15 @@ from typing import Any, Final
 import dagster as dg
 from msgspec.structs import replace
 
-from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
-from comity.dagster_bridge.dagster_facts.column_facts import (
+from comity.dagster_bridge.introspection.asset_facts import EXTERNAL_EFFECT
+from comity.dagster_bridge.introspection.column_facts import (
     COLUMN_LINEAGE,
     COLUMN_SCHEMA,
     DBT_ID,
     column_notes,
     schema_columns,
 )
-from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
-from comity.dagster_bridge.dagster_facts.leaving_signs import (
+from comity.dagster_bridge.introspection.export_detection import (
     dbt_folder,
     find_dbt_writes,
     get_dbt_manifest,
@@ -33,8 +32,9 @@ from comity.dagster_bridge.dagster_facts.leaving_signs import (
     is_published,
     store_words,
 )
-from comity.dagster_bridge.dagster_facts.returned_values import syntax_of
-from comity.node.client.export_signs import MadeTable
+from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
+from comity.dagster_bridge.introspection.return_types import syntax_of
+from comity.node.client.export_detection import MadeTable
 from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.steps.project_stores.enforceable import NO_ROWS
 

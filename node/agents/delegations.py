@@ -7,24 +7,24 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.authority.verification import verify
-from comity.attestation.machines.supporting_records import chain_of
-from comity.node.client.agent_forms import ROWS_MAX, AgentForm
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.agent_schemas import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.agents import requests_of, start_of_day, suspended_until
-from comity.node.facts.automation_credentials import realm_under
-from comity.node.facts.revocations import credential_state
-from comity.node.facts.unconfirmed_restore import require_confirmed
+from comity.node.derived_state.agents import requests_of, start_of_day, suspended_until
+from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.revocations import credential_state
+from comity.node.derived_state.unconfirmed_restore import require_confirmed
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.extracts import extract_of
-from comity.protocol.deciding.launch_tickets import tickets_in
+from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.launch_tickets import tickets_in
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 TICKET_AGE_S: Final = 300
 """How far the time of a call's ticket may be from the node's: as far as the clocks of members."""

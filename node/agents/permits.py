@@ -12,35 +12,35 @@ from typing import Any, Final, Literal, TypeVar
 
 import trio
 
-from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.tracked_intent import TrackedIntent, decisive
+from comity.attestation.evaluation.claims import permitted_classes
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.state_machines.tracked_intent import TrackedIntent, decisive
+from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.request import Remedy, Request, permits_of
 from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import Calls
 from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import Table
-from comity.node.clearance.clearing import Cleared, NotCleared, clear
-from comity.node.clearance.request import Remedy, Request, permits_of
-from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_pipe import Permitted
+from comity.node.client.step_schemas import ContextForm, StepAnswer, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.service import Service
-from comity.node.facts.agents import requests_of
-from comity.node.facts.assets import asset_id
-from comity.node.facts.sealing import inputs_permitted
-from comity.node.facts.step_answers import PERMITTED, UNSETTLED
-from comity.node.intents.deciding import decisions, filing
-from comity.node.intents.drafting import shares
+from comity.node.derived_state.agents import requests_of
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.sealing import inputs_permitted
+from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED
+from comity.node.intents.deciding import decisions, intent_submission
+from comity.node.intents.drafting import coalition_drafts
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.deciding_coalitions import newest_version
 from comity.node.intents.drafting.drafts import Draft, case_of
-from comity.node.intents.drafting.lists import with_lists
+from comity.node.intents.drafting.filter_lists import with_lists
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.deciding.code_reviews import sql_source
+from comity.protocol.decision_inputs.code_reviews import sql_source
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import ASK_AGE_S_MAX
 
@@ -85,7 +85,7 @@ class PermittedCall:
         """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
         core, defaults, intent_id = self.service.core, self.defaults(), bytes.fromhex(intent)
         try:
-            parts = shares.drafted(core, with_lists(core, step), defaults)
+            parts = coalition_drafts.drafted(core, with_lists(core, step), defaults)
         except Refused:
             return False
         rows = {holder: holder.store.intent(own) for holder, own in together(core, intent_id)}
@@ -218,7 +218,7 @@ def _renewed_answer(core: CoalitionCore, intent: bytes) -> StepAnswer:
         if (
             tracked is None
             or tracked.permit is None
-            or filing.has_lapsed_permit(coalition, own)
+            or intent_submission.has_lapsed_permit(coalition, own)
             or _is_judged_otherwise(coalition, tracked)
         ):
             coalition.ask_again(own)

@@ -15,40 +15,40 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
-from comity.attestation.machines.invalidation import versions_before
-from comity.attestation.machines.pooling import offer_behind, question_behind, terms_named
-from comity.attestation.machines.releasing import copy_record_id
+from comity.attestation.state_machines.invalidation import versions_before
+from comity.attestation.state_machines.pooling import offer_behind, question_behind, terms_named
+from comity.attestation.state_machines.releases import copy_record_id
+from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.copy_status import look_request, reason_of, results_of
+from comity.node.access_checks.request import Request
 from comity.node.agents.runners import Runners
-from comity.node.clearance.clearing import Cleared, NotCleared, clear
-from comity.node.clearance.copy_status import look_request, reason_of, results_of
-from comity.node.clearance.request import Request
-from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
 from comity.node.client.pool_client import unsealed
 from comity.node.client.problems import Refused
+from comity.node.client.result_preview_schemas import LOOKED, Look, LookForm, LookPart, Stored
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.node.facts.assets import governance_in
-from comity.node.facts.result_viewers import viewer_classes
-from comity.node.facts.sealing import is_sealed
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.facts.versions import held_version, with_twins
-from comity.node.home import pool_files, subject_indexes
-from comity.node.home.home import Home
-from comity.node.home.shared_files import SharedFiles
-from comity.node.intents.work.sealing_keys import give
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.result_viewers import viewer_classes
+from comity.node.derived_state.sealing import is_sealed
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.versions import held_version, with_twins
+from comity.node.intents.execution.sealing_keys import give
+from comity.node.node_dir import pool_files, subject_indexes
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.shared_files import SharedFiles
 from comity.node.views.request_data import data_of
 from comity.protocol.bodies.execution import Actuation, Observation, ShareRelease
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.value_obligations import columns_of
+from comity.protocol.decision_inputs.value_obligations import columns_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.sealing import heading_in
-from comity.protocol.pooling.answer_checks import decode_answer_file
-from comity.protocol.pooling.figure_tables import FigureTable, cut_notes, figure_table
+from comity.protocol.pooling.display_tables import FigureTable, cut_notes, figure_table
 from comity.protocol.pooling.merging import Pooled, pool_answers
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.verified import is_a
+from comity.protocol.pooling.response_validation import decode_answer_file
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import is_a
 
 FRESH_S: Final = 60
 """Seconds between the time of a request and the node's clock. The page signs with the node's time."""

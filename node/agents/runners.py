@@ -17,8 +17,8 @@ import trio
 
 from comity.node.agents.call_queue import Calls
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
-from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
+from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.client.runner_pipe import (
     Done,
     Job,
@@ -27,8 +27,8 @@ from comity.node.client.runner_pipe import (
     RunnerSettings,
     sealed_extracts_folder,
 )
-from comity.node.home.config import Config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8

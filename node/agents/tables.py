@@ -13,11 +13,13 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.judgement.claims import read_version
-from comity.attestation.judgement.inherited_classes import labels_of, listing, packed
+from comity.attestation.evaluation.claims import read_version
+from comity.attestation.evaluation.inherited_classes import labels_of, listing, packed
 from comity.node.agents.delegations import Agent
-from comity.node.client.agent_forms import JOB
-from comity.node.client.forms import (
+from comity.node.client.agent_schemas import JOB
+from comity.node.client.problems import Refused
+from comity.node.client.runner_pipe import Described, Opened
+from comity.node.client.step_schemas import (
     ColumnNoteForm,
     ContextForm,
     InputForm,
@@ -26,29 +28,27 @@ from comity.node.client.forms import (
     SourcesForm,
     StepForm,
 )
-from comity.node.client.problems import Refused
-from comity.node.client.runner_pipe import Described, Opened
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.assets import asset_id, governance_in, governs, named_here
-from comity.node.facts.step_answers import obligation_for_bridge
-from comity.node.home.data_keys import derived_key, make_secret
-from comity.node.home.home import Home
+from comity.node.derived_state.assets import asset_id, governance_in, governs, named_here
+from comity.node.derived_state.step_responses import obligation_for_bridge
 from comity.node.intents.drafting.deciding_coalitions import Version, newest_version
+from comity.node.node_dir.data_keys import derived_key, make_secret
+from comity.node.node_dir.node_directory import Home
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.outcome import Obligation, union
-from comity.protocol.deciding.code_reviews import sql_files
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement, extract_of, source_of
-from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
+from comity.protocol.decision_inputs.code_reviews import sql_files
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement, extract_of, source_of
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.writing.identifiers import PRODUCTION, AssetId, member_of, sha256
-from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.identifiers import PRODUCTION, AssetId, member_of, sha256
+from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64
 """Tables of one statement."""

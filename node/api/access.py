@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from comity.node.client.problems import Problem
-from comity.node.home.worker_tokens import WorkerToken
+from comity.node.node_dir.worker_tokens import WorkerToken
 
 Scope: TypeAlias = MutableMapping[str, Any]
 Message: TypeAlias = MutableMapping[str, Any]

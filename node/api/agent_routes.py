@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from comity.node.api.agent_tools import call_tool
 from comity.node.api.context import At, RecordId, Unsigned, id_of, json_answer, routes_for
-from comity.node.client.agent_forms import (
+from comity.node.client.agent_schemas import (
     AgentCredential,
     AgentDetails,
     AgentForm,
@@ -21,8 +21,8 @@ from comity.node.client.agent_forms import (
     ResultAnswer,
     WhyAnswer,
 )
+from comity.node.client.list_filters import LIMIT_MAX
 from comity.node.client.problems import Refused
-from comity.node.client.selections import LIMIT_MAX
 from comity.node.views import agents as agent_views
 
 routes = routes_for("agent")

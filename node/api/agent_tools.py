@@ -11,30 +11,30 @@ from typing import Any, Final, Literal
 import msgspec
 import trio
 
+from comity.node.access_checks.authorization import Cleared
 from comity.node.agents import tables as catalogue
-from comity.node.agents import tool_answers
+from comity.node.agents import tool_responses
 from comity.node.agents.delegations import agent_of, agent_under
 from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall, clear_extract
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, fetch_lineage
-from comity.node.clearance.clearing import Cleared
-from comity.node.client import agent_forms as forms
-from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
-from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
+from comity.node.client import agent_schemas as forms
+from comity.node.client.agent_schemas import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
 from comity.node.client.problems import Refused
 from comity.node.client.runner_pipe import Describe, Described, Done, Job, Parse, Permitted, Run
-from comity.node.facts.agents import read_and_write_patterns, requests_of
-from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.step_answers import PERMITTED
+from comity.node.client.step_schemas import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
+from comity.node.derived_state.agents import read_and_write_patterns, requests_of
+from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.step_responses import PERMITTED
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.deciding.joint_decision import distinct
 from comity.node.messages.validation_errors import misfit
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import extract_of
 from comity.protocol.limits import INPUTS_MAX
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 
 SLOTS_ASKED_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
@@ -171,7 +171,7 @@ class _Call(PermittedCall):
         types = await self._column_types(described)
         return AssetsAnswer(
             tables=[
-                tool_answers.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
+                tool_responses.with_types(table, types.get(asset_id(agent.core, table.asset), {}))
                 for table in shown
             ],
             cut=cut,
@@ -215,7 +215,7 @@ class _Call(PermittedCall):
         step = catalogue.extract_step(catalogue.step_of(self.request, tables, context), tables, member)
         explanation = self._explain_step(step)
         return explanation, [
-            tool_answers.table_shown(self.agent, table, explanation, extract_of(member, table.asset))
+            tool_responses.table_shown(self.agent, table, explanation, extract_of(member, table.asset))
             for table in tables
         ]
 
@@ -236,13 +236,13 @@ class _Call(PermittedCall):
                 asset = catalogue.asset_to_make(agent, wanted.asset)
                 step = catalogue.step_of(self.request, tables, parsed.context)
                 parts.append((self._explain_step(catalogue.result_step(step, asset, None)), [asset]))
-            outcomes = {"execute", *(tool_answers.outcome_of(part) for part, _ in parts)}
+            outcomes = {"execute", *(tool_responses.outcome_of(part) for part, _ in parts)}
             order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
                 outcome=next(outcome for outcome in order if outcome in outcomes),
                 tables=shown,
-                because=distinct(r for part, _ in parts for r in tool_answers.because(part)),
-                needs=distinct(r for part in parts for r in tool_answers.needs(agent, *part)),
+                because=distinct(r for part, _ in parts for r in tool_responses.because(part)),
+                needs=distinct(r for part in parts for r in tool_responses.needs(agent, *part)),
                 rows_max=agent.rows_max(),
                 requests_left=agent.requests_left(),
             )
@@ -253,7 +253,9 @@ class _Call(PermittedCall):
         if bool(wanted.request) == bool(wanted.asset):
             raise Refused("arguments_wrong", "Specify exactly one of `request` and `asset`.", 422)
         if wanted.asset:
-            return await self._in_core(tool_answers.why_made, *await self._fetch_newest_version(wanted.asset))
+            return await self._in_core(
+                tool_responses.why_made, *await self._fetch_newest_version(wanted.asset)
+            )
         earlier = await self._own_earlier_request(wanted.request)
         if not earlier.intents:
             return forms.WhyAnswer(
@@ -267,11 +269,11 @@ class _Call(PermittedCall):
 
     async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
         return await self._in_core(
-            tool_answers.lineage_of, self.agent, *await self._fetch_newest_version(wanted.asset)
+            tool_responses.lineage_of, self.agent, *await self._fetch_newest_version(wanted.asset)
         )
 
     async def _fetch_newest_version(self, name: str) -> tuple[Any, bytes]:
-        core, version = await self._in_core(tool_answers.newest_of, self.agent, name)
+        core, version = await self._in_core(tool_responses.newest_of, self.agent, name)
         return core, await fetch_lineage(self.at.service.of(core), version.hex())
 
     async def _own_earlier_request(self, request: str) -> AgentRequest:
@@ -284,13 +286,13 @@ class _Call(PermittedCall):
         core, intent = self.at.core, bytes.fromhex(step_answer.intent)
         asked = core.coalitions.holder(intent, core).holdings.get(intent, Intent)
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
-        outcome = tool_answers.outcome_of(step_answer)
+        outcome = tool_responses.outcome_of(step_answer)
         hint = "Call `wait` with this request ID." if outcome == "defer" else ""
         return replace(
             answer,
             outcome=outcome,
-            because=tool_answers.because(step_answer),
-            needs=tool_answers.needs(self.agent, step_answer, assets),
+            because=tool_responses.because(step_answer),
+            needs=tool_responses.needs(self.agent, step_answer, assets),
             hint=_DECLINED if step_answer.declined else hint,
         )
 
@@ -462,4 +464,4 @@ class _Call(PermittedCall):
         return self._result(done, tables, "", extract)
 
     def _result(self, done: Done, tables: list[Table], asset: str, answer: StepAnswer) -> ToolAnswer:
-        return self._with_decision(tool_answers.result_of(self.agent, done, tables, asset), answer)
+        return self._with_decision(tool_responses.result_of(self.agent, done, tables, asset), answer)

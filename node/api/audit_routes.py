@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from comity.attestation.authority.verification import verify
 from comity.node.api.context import In, Unsigned, id_of, json_answer, routes_for
-from comity.node.client.audit_forms import (
+from comity.node.client.audit_client import (
     FETCH_S,
     Checkpointed,
     Fetched,
@@ -27,7 +27,7 @@ from comity.node.client.audit_forms import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.deciding.relied_records import with_dependencies
+from comity.protocol.decision_inputs.record_dependencies import with_dependencies
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
     Answer,
@@ -41,7 +41,7 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 
 routes = routes_for("reader")
 Place = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]

@@ -23,10 +23,22 @@ from comity.node.api.context import (
     routes_for,
 )
 from comity.node.api.partner_shares import list_partner_assets
-from comity.node.api.period_ends import end_periods_within
-from comity.node.client.column_forms import ComparedColumns, ContactColumns
-from comity.node.client.export_forms import ReturnedColumns
-from comity.node.client.forms import (
+from comity.node.api.withdrawal_period_expiry import end_periods_within
+from comity.node.client.column_schemas import ComparedColumns, ContactColumns
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.governance_schemas import (
+    DeletionAnswer,
+    DeletionForm,
+    GovernedForm,
+    KeptResults,
+    OldVersion,
+    ReleaseAnswer,
+    ReleaseForm,
+)
+from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX
+from comity.node.client.permit_values import PermitValues, ValuesForm
+from comity.node.client.problems import Refused, format_clause, id_in_form
+from comity.node.client.step_schemas import (
     ActuationAnswer,
     ActuationForm,
     CheckAnswer,
@@ -51,33 +63,19 @@ from comity.node.client.forms import (
     TableReadForm,
     TermForm,
 )
-from comity.node.client.governance_forms import (
-    DeletionAnswer,
-    DeletionForm,
-    GovernedForm,
-    KeptResults,
-    OldVersion,
-    ReleaseAnswer,
-    ReleaseForm,
-)
-from comity.node.client.problems import Refused, format_clause, id_in_form
-from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
-from comity.node.client.value_forms import PermitValues, ValuesForm
-from comity.node.facts import published_assets
-from comity.node.facts.assets import asset_id
-from comity.node.facts.compared_columns import compared_columns
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.facts.table_reads import undeclared_assets
-from comity.node.facts.unclassified_assets import check_new_version
-from comity.node.home.subject_indexes import require_kept
+from comity.node.derived_state import published_assets
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.compared_columns import compared_columns
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.table_reads import undeclared_assets
+from comity.node.derived_state.unclassified_assets import check_new_version
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.intents.deciding.export_checks import exports_among, open_exports, stop_unmatched
-from comity.node.intents.deciding.returned_notes import note_returned, track_readers
-from comity.node.intents.drafting.shares import audit_mode_shares, is_step_in_audit_mode
-from comity.node.intents.runs.audit_mode_counting import note_contact_columns
-from comity.node.intents.work import (
-    actuations,
+from comity.node.intents.deciding.returned_column_tracking import note_returned, track_readers
+from comity.node.intents.drafting.coalition_drafts import audit_mode_shares, is_step_in_audit_mode
+from comity.node.intents.execution import (
     copies,
+    materializations,
     out_of_date_versions,
     reported_refusals,
     sealing_keys,
@@ -85,11 +83,13 @@ from comity.node.intents.work import (
     verifications,
     withdrawal_periods,
 )
-from comity.node.intents.work.permit_values import values_of
+from comity.node.intents.execution.permit_values import values_of
+from comity.node.intents.runs.audit_mode_counting import note_contact_columns
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
+from comity.node.node_dir.subject_indexes import require_kept
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
-from comity.node.views.ending_warnings import ending_warnings
+from comity.node.views.expiry_warnings import ending_warnings
 from comity.protocol.errors import StoreError
 
 PREPARE_S: Final = 1.0
@@ -228,7 +228,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
             if output.subjects:
                 salts = withdrawal_periods.index_salts(at.core, home, output.start, output.partition)
                 require_kept(home, output.subjects, salts)
-        answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
+        answer = materializations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
         answer = replace(answer, warnings=check_new_version(at.core, asset, bytes.fromhex(answer.actuation)))
@@ -267,7 +267,7 @@ async def failure(at: At, form: FailureForm) -> Response:
 async def discard(at: At, form: DiscardForm) -> Response:
     """Record a staged result that was discarded instead of committed."""
     await at.admit(form)
-    return await at.answer(actuations.discard, at.core, form, repeats=at.repeats_s is not None)
+    return await at.answer(materializations.discard, at.core, form, repeats=at.repeats_s is not None)
 
 
 @routes.post("/refusals", RefusalAnswer)

@@ -7,13 +7,13 @@ from typing import Final
 
 import trio
 
-from comity.attestation.judgement.evidence import challengers_needed
+from comity.attestation.evaluation.evidence import challengers_needed
 from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.service import Service
-from comity.node.facts.evidence import is_challenged, rules_read_freshness
+from comity.node.derived_state.evidence import is_challenged, rules_read_freshness
 from comity.protocol.bodies.execution import Challenge
 from comity.protocol.exchange.frames import AskChallengeFrame, encode_frame
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 NEEDED_S: Final = 3.0
 """The longest wait for challenges on which a decision may depend."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from comity.node.api.context import In, routes_for
-from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
+from comity.node.client.code_schemas import CodeForm, CodeLook, CodeStatement
 from comity.node.views.checkout_code import keep_code, look_at_code, statements_listed
 
 routes = routes_for("reader")

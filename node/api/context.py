@@ -30,17 +30,17 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
 from comity.node.core.witnessing import WitnessTask
-from comity.node.facts import record_lookup
-from comity.node.home.config import Config
-from comity.node.home.home import Home
-from comity.node.home.worker_tokens import WorkerToken
+from comity.node.derived_state import record_lookup
 from comity.node.intents.runs.audit_mode_counting import AuditModeCounter
 from comity.node.intents.runs.launches import RefusedRepeats
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.node.views import lineage as ancestry
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -6,12 +6,12 @@ from starlette.responses import Response
 
 from comity.node.api.challenge_requests import challenges_of, recent_challenges
 from comity.node.api.context import At, json_answer, routes_for
-from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
+from comity.node.client.evidence_schemas import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.crossings import together
-from comity.node.facts import evidence
-from comity.node.facts.step_answers import tracked_intent
-from comity.node.intents.deciding import filing
+from comity.node.derived_state import evidence
+from comity.node.derived_state.step_responses import tracked_intent
+from comity.node.intents.deciding import intent_submission
 from comity.node.intents.drafting import attestations
 from comity.protocol.exchange.frames import AskChallengeFrame
 
@@ -54,7 +54,9 @@ async def give(at: At, form: EvidenceForm) -> Response:
         written = attestations.attestation(
             core, intent, form.context, sources, answered, form.context_key, form.quoted
         )
-        attestations.replace_evidence(core, intent, written, lapsed=filing.has_lapsed_permit(core, intent))
+        attestations.replace_evidence(
+            core, intent, written, lapsed=intent_submission.has_lapsed_permit(core, intent)
+        )
         return EvidenceAnswer(written.id.hex())
 
     return await at.answer(given)

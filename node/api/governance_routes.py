@@ -9,9 +9,8 @@ from starlette.responses import Response
 
 from comity.node.api.context import At, In, Tier, id_of, json_answer, routes_for
 from comity.node.api.step_requests import defaults_of, prepare
-from comity.node.client.forms import ExplainAnswer
-from comity.node.client.governance_answers import EpochProposal, OpenedInvitation
-from comity.node.client.governance_forms import (
+from comity.node.client.governance_responses import EpochProposal, OpenedInvitation
+from comity.node.client.governance_schemas import (
     DecisionTrialAnswer,
     DecisionTrialForm,
     DeclineForm,
@@ -19,7 +18,8 @@ from comity.node.client.governance_forms import (
     ProposalForm,
     StepTrialForm,
 )
-from comity.node.coalition import proposing
+from comity.node.client.step_schemas import ExplainAnswer
+from comity.node.coalition import epoch_proposals
 from comity.node.intents.deciding.explanations import explain_step, with_possible_inputs
 from comity.node.views.policy_trials import core_under, try_decisions
 
@@ -50,13 +50,13 @@ async def decisions(at: In, form: DecisionTrialForm) -> Response:
 @proposals.post("/proposals", EpochProposal)
 async def propose(at: In, form: ProposalForm) -> Response:
     """Propose the next configuration version (epoch), or submit more signatures for it."""
-    return await at.answer(proposing.propose, at.core, form)
+    return await at.answer(epoch_proposals.propose, at.core, form)
 
 
 @proposals.post("/proposals/withdrawals", EpochProposal)
 async def withdraw(at: In, form: DeclineForm) -> Response:
     """Withdraw a proposed configuration version, or decline another member's proposal."""
-    return await at.answer(proposing.withdraw, at.core, id_of(form.draft), form.reason)
+    return await at.answer(epoch_proposals.withdraw, at.core, id_of(form.draft), form.reason)
 
 
 @proposals.post("/invitations", OpenedInvitation)

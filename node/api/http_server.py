@@ -22,7 +22,7 @@ from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 
-from comity.node.home.address import host_and_port
+from comity.node.node_dir.address import host_and_port
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 1_024

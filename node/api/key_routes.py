@@ -10,17 +10,17 @@ from typing import Final
 from starlette.responses import Response
 
 from comity.node.api.context import At, json_answer, routes_for
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.key_transport import KeysAnswer, KeysForm, SealedVersions
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.service import Service
-from comity.node.facts.sealing import must_be_sealed
-from comity.node.intents.work import sealing_keys
+from comity.node.derived_state.sealing import must_be_sealed
+from comity.node.intents.execution import sealing_keys
 from comity.node.messages.escaping import visible
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame, decode_answer, encode_frame
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 
 ANSWER_S: Final = 20.0
 """The time that a writer gets for one request. It checks each version, and syncs a record."""

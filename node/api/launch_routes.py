@@ -10,8 +10,7 @@ from starlette.responses import Response
 from comity.node.api.context import At, RequestContext, json_answer, routes_for
 from comity.node.api.step_requests import defaults_of, prepare, wait
 from comity.node.api.worker_scope import is_within
-from comity.node.client.forms import StepAnswer
-from comity.node.client.launch_forms import (
+from comity.node.client.launch_schemas import (
     RUNS_ASKED_MAX,
     EndedRunAnswer,
     EndedRunForm,
@@ -21,10 +20,11 @@ from comity.node.client.launch_forms import (
     StandingsForm,
 )
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import StepAnswer
 from comity.node.core.service import Service
-from comity.node.facts import held_run_lookup
-from comity.node.facts.evidence import has_device
-from comity.node.facts.step_answers import UNSETTLED
+from comity.node.derived_state import held_run_lookup
+from comity.node.derived_state.evidence import has_device
+from comity.node.derived_state.step_responses import UNSETTLED
 from comity.node.intents.runs import held_run_updates, launches
 
 routes = routes_for("bridge")

@@ -21,9 +21,9 @@ import msgspec
 from comity.node.api.access import BODY_BYTES_MAX
 from comity.node.api.operations import Content, Operation, Parameters
 from comity.node.client.coalition_choice import COALITION
+from comity.node.client.list_filters import LEFT_OUT, NEXT
 from comity.node.client.problems import Problem
 from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
-from comity.node.client.selections import LEFT_OUT, NEXT
 
 CONVENTIONS: Final = f"""\
 - Authenticate by sending a role's token as `Authorization: Bearer TOKEN`. No role can override a decision.

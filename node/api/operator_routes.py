@@ -12,17 +12,22 @@ from comity.node.agents.result_rows import look
 from comity.node.api.context import At, In, RequestContext, Unsigned, id_of, json_answer, routes_for
 from comity.node.api.request_coalition import cores_knowing
 from comity.node.client.coalition_choice import COALITION
-from comity.node.client.forms import VerificationAnswer, VerificationForm, WithdrawalAnswer, WithdrawalForm
-from comity.node.client.governance_answers import TakenRecord
-from comity.node.client.look_forms import LookForm, LookPart
+from comity.node.client.governance_responses import TakenRecord
 from comity.node.client.problems import Refused
-from comity.node.client.version_answers import WithheldPage
-from comity.node.intents.deciding import filing as steps
+from comity.node.client.result_preview_schemas import LookForm, LookPart
+from comity.node.client.step_schemas import (
+    VerificationAnswer,
+    VerificationForm,
+    WithdrawalAnswer,
+    WithdrawalForm,
+)
+from comity.node.client.version_responses import WithheldPage
+from comity.node.intents.deciding import intent_submission as steps
+from comity.node.intents.execution import verifications
 from comity.node.intents.submitted_records import submit_record
-from comity.node.intents.work import verifications
 from comity.node.views.withheld_values import withheld_page
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 
 routes = routes_for("operator")
 

@@ -10,12 +10,12 @@ import trio
 from comity.node.api.context import RequestContext
 from comity.node.api.step_requests import InputSlot, fetch_heads, fetch_partner_heads
 from comity.node.api.unavailable_coalitions import remembered_partner_assets
-from comity.node.client.forms import PartnerAsset
+from comity.node.client.step_schemas import PartnerAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import index_terms
 from comity.node.core.service import Service
-from comity.node.facts.published_assets import PARTNER_SLOTS_MAX
-from comity.node.home.share_notes import shared_by_partners
+from comity.node.derived_state.published_assets import PARTNER_SLOTS_MAX
+from comity.node.node_dir.share_state import shared_by_partners
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
@@ -26,9 +26,9 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import SHARED_SLOTS_MAX
-from comity.protocol.writing.body_decoding import decoded
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import PRODUCTION, member_of
+from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import PRODUCTION, member_of
 
 PAGE_S: Final = 3.0
 PAGES_MAX: Final = 64

@@ -19,8 +19,8 @@ import trio
 from comity.node.core.core import CoalitionCore
 from comity.node.core.partner_listings import PartnerListing
 from comity.node.core.service import Service
-from comity.node.home.home import Home
-from comity.node.home.share_notes import shared_by_partners, write_partner_shares
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.share_state import shared_by_partners, write_partner_shares
 from comity.protocol.errors import ConfigError, DecodeError, StoreError
 from comity.protocol.exchange.frames import (
     AskSharesFrame,
@@ -31,7 +31,7 @@ from comity.protocol.exchange.frames import (
     decode_answer,
     encode_frame,
 )
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 
 POLL_INTERVAL_S: Final = 3.0
 """The same as for governance records. An unchanged listing costs one short request and response."""

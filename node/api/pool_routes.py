@@ -8,7 +8,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.attestation.machines.pooling import offers_of, tables_in_force
+from comity.attestation.state_machines.pooling import offers_of, tables_in_force
 from comity.node.api.context import (
     At,
     RecordId,
@@ -21,8 +21,8 @@ from comity.node.api.context import (
 )
 from comity.node.api.step_requests import defaults_of
 from comity.node.client.coalition_choice import COALITION, UNDECIDED
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.pool_forms import (
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.pool_schemas import (
     CollectForm,
     OfferChange,
     OfferedTable,
@@ -36,9 +36,9 @@ from comity.node.client.pool_forms import (
 )
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
-from comity.node.pooling import asking, showing
+from comity.node.pooling import listings, requester
 from comity.node.pooling.offers import standing_offers
-from comity.protocol.pooling.figure_tables import FigureTable
+from comity.protocol.pooling.display_tables import FigureTable
 
 routes = routes_for("bridge")
 operator_routes = routes_for("operator")
@@ -87,7 +87,7 @@ async def _context_for_table(
 async def offered_tables(at: At, request: Request) -> Response:
     """List the tables available for pooled queries, with their definitions and offers."""
     cores = await _named_or_all_cores(at, request)
-    return await at.answer(lambda: [table for core in cores for table in showing.offered_tables(core)])
+    return await at.answer(lambda: [table for core in cores for table in listings.offered_tables(core)])
 
 
 @routes.post("/questions", QuestionEntry)
@@ -96,7 +96,7 @@ async def ask(at: At, form: QuestionForm, request: Request) -> Response:
     await at.admit(form)
     core, config = (await _context_for_table(at, request, form.table)).core, at.surroundings.config
     return await at.answer(
-        lambda: showing.question_entry(core, asking.ask(core, form, defaults_of(core, config)))
+        lambda: listings.question_entry(core, requester.ask(core, form, defaults_of(core, config)))
     )
 
 
@@ -104,22 +104,22 @@ async def ask(at: At, form: QuestionForm, request: Request) -> Response:
 async def collect(at: At, form: CollectForm) -> Response:
     """Request a site's response to a pooled query."""
     at = at.of(await at.service.call(at.core.coalitions.holder, id_of(form.question), at.core))
-    question = await at.service.call(asking.own_question, at.core, form.question)
+    question = await at.service.call(requester.own_question, at.core, form.question)
     await at.admit(QuestionForm(question.body.table, question.body.sql))
     if form.intent:
         await at.admit(id_of(form.intent))
-    return json_answer(await asking.collect(at.service, at.surroundings.site, question, form))
+    return json_answer(await requester.collect(at.service, at.surroundings.site, question, form))
 
 
 @routes.post("/pooled", PooledAnswer)
 async def pooled(at: At, form: PooledForm) -> Response:
     """Store the result of a pooled query, and get the records for its proof."""
     await at.admit(ReleaseForm(form.version, ""))
-    core, version = await at.service.call(asking.keep_pooled, at.core, at.surroundings.home, form)
+    core, version = await at.service.call(requester.keep_pooled, at.core, at.surroundings.home, form)
     if not form.with_bundle:
         return json_answer(PooledAnswer())
     await fetch_lineage(at.of(core).service, version.id.hex())
-    return await at.answer(lambda: PooledAnswer(asking.bundle_of(core, version)))
+    return await at.answer(lambda: PooledAnswer(requester.bundle_of(core, version)))
 
 
 @operator_routes.post("/offers", OwnOffer)
@@ -143,7 +143,7 @@ async def own_offers(at: At, request: Request) -> Response:
     for core in await _named_or_all_cores(at, request):
         for standing in await at.service.call(standing_offers, core):
             checked = await site.check(at.service.of(core), standing)
-            entries.append(await at.service.call(showing.own_offer, core, site.home, standing, checked))
+            entries.append(await at.service.call(listings.own_offer, core, site.home, standing, checked))
     return json_answer(entries)
 
 
@@ -154,7 +154,7 @@ async def questions(
     """List all members' recent pooled queries and your site's responses. `beginning` filters by ID prefix."""
     site, entries = at.surroundings.site, list[QuestionEntry]()
     for core in await _named_or_all_cores(at, request):
-        reading = showing.question_entries(core, site.home, site.failures, limit, beginning)
+        reading = listings.question_entries(core, site.home, site.failures, limit, beginning)
         entries += await in_turns(at.service, reading)
     return json_answer(sorted(entries, key=lambda entry: -entry.at)[:limit])
 
@@ -162,4 +162,4 @@ async def questions(
 @operator_routes.get("/figures/{version}", FigureTable)
 async def figures(at: At, version: RecordId) -> Response:
     """Get the aggregates that your organization pooled, or those in a response that your site sent."""
-    return await at.answer(showing.figures_of, at.core, at.surroundings.home, id_of(version))
+    return await at.answer(listings.figures_of, at.core, at.surroundings.home, id_of(version))

@@ -28,17 +28,10 @@ from comity.node.api.context import (
 )
 from comity.node.api.metrics_routes import PATH
 from comity.node.api.operations import Content, FromRequest
-from comity.node.client.answers import (
-    DecisionDetails,
-    DecisionSummary,
-    IntentDetails,
-    IntentSummary,
-    NodeStatus,
-    WaitingIntent,
-)
-from comity.node.client.ending_forms import Ending
-from comity.node.client.export_forms import Exports
-from comity.node.client.governance_answers import (
+from comity.node.client.expiry_schemas import Ending
+from comity.node.client.explanation_responses import DecisionWorkings, Reasons
+from comity.node.client.export_schemas import Exports
+from comity.node.client.governance_responses import (
     Coalition,
     CredentialEntry,
     Departure,
@@ -52,15 +45,22 @@ from comity.node.client.governance_answers import (
     RevocationEntry,
     TransitionEntry,
 )
-from comity.node.client.look_forms import ResultDetails
-from comity.node.client.reason_answers import DecisionWorkings, Reasons
-from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
-from comity.node.client.version_answers import AssetsMade, AssetUses, Lineage, PartitionList, VersionReports
-from comity.node.coalition import proposing
-from comity.node.coalition.endings import own_endings
+from comity.node.client.list_filters import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
+from comity.node.client.responses import (
+    DecisionDetails,
+    DecisionSummary,
+    IntentDetails,
+    IntentSummary,
+    NodeStatus,
+    WaitingIntent,
+)
+from comity.node.client.result_preview_schemas import ResultDetails
+from comity.node.client.version_responses import AssetsMade, AssetUses, Lineage, PartitionList, VersionReports
+from comity.node.coalition import epoch_proposals
+from comity.node.coalition.expiring_items import own_endings
 from comity.node.core.agent_sql import statement_shown
 from comity.node.core.core import CoalitionCore
-from comity.node.facts import record_lookup
+from comity.node.derived_state import record_lookup
 from comity.node.views import api_listings, intents_and_decisions
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import lineage as ancestry
@@ -77,7 +77,7 @@ from comity.node.views.result_facts import result_details
 from comity.node.views.version_reports import reports_on
 from comity.node.views.why import why
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 routes = routes_for("reader")
 metrics_routes = routes_for("reader", prefix="")
@@ -235,7 +235,7 @@ async def record(at: In, record: RecordId) -> Response:
 @routes.get("/proposals", list[EpochProposal])
 async def proposals(at: In) -> Response:
     """List the proposed configuration versions (epochs) and who has signed them."""
-    return await at.answer(proposing.proposals, at.core)
+    return await at.answer(epoch_proposals.proposals, at.core)
 
 
 @routes.get("/departures/{member}", Departure)

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from comity.node.client.coalition_choice import HomeCoalition, chosen
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
-from comity.protocol.writing.identifiers import DIGEST_BYTES
-from comity.protocol.writing.spelling import asset_and_partition
+from comity.node.derived_state.assets import asset_id, governs
+from comity.node.derived_state.record_lookup import ID_DIGITS_MIN, ids_from, slots_of
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.name_escaping import asset_and_partition
 
 
 def core_named(core: CoalitionCore, named: str) -> CoalitionCore:

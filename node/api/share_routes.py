@@ -20,7 +20,7 @@ from comity.node.api.operations import Content
 from comity.node.api.request_coalition import only_core
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.share_forms import (
+from comity.node.client.share_schemas import (
     NOT_SHARED,
     TRANSFER_BROKEN,
     WRITER_OFFLINE,
@@ -32,16 +32,16 @@ from comity.node.client.share_forms import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.node.facts.assets import asset_id, governs
-from comity.node.intents.work import fetches, shares
-from comity.node.intents.work.permitted_reads import decision_records
+from comity.node.derived_state.assets import asset_id, governs
+from comity.node.intents.execution import fetches, shares
+from comity.node.intents.execution.permitted_reads import decision_records
 from comity.node.messages.escaping import visible
 from comity.node.views import shares as share_views
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import AskFiles, split_answer
 from comity.protocol.exchange.frames import ProblemFrame
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import member_of
 
 SILENT_S: Final = 20.0
 """How long a writer may send nothing before the transfer counts as broken."""

@@ -14,24 +14,24 @@ from typing import Final
 
 import trio
 
-from comity.attestation.machines.releasing import subject_of
+from comity.attestation.state_machines.releases import subject_of
 from comity.gossip.transport import PeerName
 from comity.node.api.partner_terms import TermsFetcher
 from comity.node.client.problems import Refused
-from comity.node.client.share_forms import TRANSFER_BROKEN
+from comity.node.client.share_schemas import TRANSFER_BROKEN
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
 from comity.node.core.worker_thread import LANE
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.home.shared_files import SharedFiles, Wanted, read_range
-from comity.node.intents.work import fetches, shares
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.intents.execution import fetches, shares
+from comity.node.node_dir.shared_files import SharedFiles, Wanted, read_range
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.file_ranges import AskFiles, FileRange
 from comity.protocol.exchange.frames import ProblemFrame
 from comity.protocol.limits import FRAME_BYTES_MAX
-from comity.protocol.writing.encoding import decode
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.encoding import decode
+from comity.protocol.serialization.identifiers import member_of
 
 LOOK_EVERY_S: Final = 1.0
 """Interval in which the node looks for new approvals of shared versions, and for reports on them."""

@@ -11,29 +11,29 @@ from typing import Final
 import trio
 
 from comity.node.api.challenge_requests import recent_challenges
-from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.node_client import WAIT_S_MAX
 from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
-from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.automation_credentials import automation_of, usual_realm
-from comity.node.facts.evidence import is_challenged
-from comity.node.facts.published_assets import published_names
-from comity.node.facts.step_answers import UNSETTLED
-from comity.node.home.config import Config
+from comity.node.derived_state.assets import asset_id, governs
+from comity.node.derived_state.automation_credentials import automation_of, usual_realm
+from comity.node.derived_state.evidence import is_challenged
+from comity.node.derived_state.published_assets import published_names
+from comity.node.derived_state.step_responses import UNSETTLED
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
 from comity.node.intents.drafting.input_hints import audit_mode_hint
+from comity.node.intents.execution import reads
+from comity.node.intents.execution.sidecars import admit_sidecar
 from comity.node.intents.runs.held_run_updates import withdraw_replaced
-from comity.node.intents.work import reads
-from comity.node.intents.work.sidecars import admit_sidecar
+from comity.node.node_dir.config import Config
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 
 HEAD_KNOWN_S: Final = 3.0
 """How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from comity.node.api.context import At, In, Unsigned, json_answer, routes_for
 from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.subject_forms import (
+from comity.node.client.subject_index_schemas import (
     IndexedPage,
     IndexKeyAnswer,
     IndexKeyForm,
@@ -18,8 +18,8 @@ from comity.node.client.subject_forms import (
     IndexPartForm,
 )
 from comity.node.core.core import CoalitionCore
-from comity.node.home import data_keys, subject_indexes
-from comity.node.intents.work.withdrawal_periods import index_salts
+from comity.node.intents.execution.withdrawal_periods import index_salts
+from comity.node.node_dir import data_keys, subject_indexes
 from comity.node.views.indexed_versions import indexed_page
 from comity.protocol.bodies.execution import Start
 

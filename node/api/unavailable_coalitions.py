@@ -10,7 +10,9 @@ from contextlib import suppress
 import msgspec
 
 from comity.node.client import PartnerAsset
-from comity.node.client.forms import (
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.problems import id_in_form
+from comity.node.client.step_schemas import (
     ActuationForm,
     CheckForm,
     DiscardForm,
@@ -18,15 +20,13 @@ from comity.node.client.forms import (
     ReadForm,
     StartForm,
 )
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.problems import id_in_form
-from comity.node.coalition.covered_asset_notes import NOTE_BYTES_MAX
+from comity.node.coalition.asset_coverage import NOTE_BYTES_MAX
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, state_of
-from comity.node.facts.assets import asset_id
-from comity.node.facts.published_assets import all_partner_assets
-from comity.node.home.home import Home
-from comity.node.home.private_files import read_file, write_file
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.published_assets import all_partner_assets
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, write_file
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.errors import ConfigError
 

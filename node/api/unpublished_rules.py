@@ -16,18 +16,18 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.forms import PolicyTexts, StepForm, TermForm
 from comity.node.client.problems import NAMED_MAX
+from comity.node.client.step_schemas import PolicyTexts, StepForm, TermForm
 from comity.node.coalition.governance_files import PolicySource, read_policy
-from comity.node.coalition.near_names import NearNames
 from comity.node.coalition.protections import GOVERN, Comparison
+from comity.node.coalition.typo_warnings import NearNames
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.automation_credentials import usual_realm
+from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.automation_credentials import usual_realm
 from comity.node.intents.drafting.credentials_and_tickets import PREVIEW, realm_foreseen
 from comity.protocol.bodies.governance import Epoch, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.verified import is_a
+from comity.protocol.serialization.verified import is_a
 
 TOLD_MAX: Final = 1_024
 """Warnings of recent runs that the node remembers, so that it does not repeat them."""

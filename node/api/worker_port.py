@@ -18,13 +18,13 @@ from comity.node.api.access import ApiAccess, App, Caller
 from comity.node.api.http_server import open_port, serve
 from comity.node.client.problems import Problem
 from comity.node.clock import Clock
-from comity.node.home.config import Config
-from comity.node.home.home import Home
-from comity.node.home.worker_certificates import load_into, server_files
-from comity.node.home.worker_tokens import token_of
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_certificates import load_into, server_files
+from comity.node.node_dir.worker_tokens import token_of
 from comity.node.telemetry.metrics_at_scrape import Facts
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 CONNECTIONS_MAX: Final = 512
 """The number of connections: one for each step on other hosts that waits for its decision or is answered now."""

@@ -9,7 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.node.client.forms import (
+from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
+from comity.node.client.launch_schemas import EndedRunForm, LaunchForm
+from comity.node.client.pool_schemas import QuestionForm
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import (
     ActuationForm,
     CheckForm,
     DiscardForm,
@@ -20,23 +24,19 @@ from comity.node.client.forms import (
     StartForm,
     StepForm,
 )
-from comity.node.client.governance_forms import DeletionForm, ReleaseForm
-from comity.node.client.launch_forms import EndedRunForm, LaunchForm
-from comity.node.client.pool_forms import QuestionForm
-from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id
-from comity.node.facts.automation_credentials import realm_under
-from comity.node.facts.held_run_lookup import HeldRun, held_run
-from comity.node.home.worker_tokens import WorkerToken
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.held_run_lookup import HeldRun, held_run
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_observed
 from comity.node.intents.runs.launches import step_form
 from comity.node.messages.escaping import word
+from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.pooling.records import POOLED
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 
 def require_within(core: CoalitionCore, worker: WorkerToken, asked: object) -> None:

@@ -11,24 +11,24 @@ from typing import Any, Final
 
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.bundles.offline import case_of, counted_by
-from comity.attestation.judgement.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
-from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.judgement.recognition import vouchings
-from comity.attestation.judgement.reporting_rights import ReportingRights, is_report, may_report, way_up
-from comity.attestation.judgement.reviews import CountedStatements
-from comity.attestation.machines.releasing import COPY_DECLINED
+from comity.attestation.evaluation.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.evaluation.recognition import vouchings
+from comity.attestation.evaluation.reporting_rights import ReportingRights, is_report, may_report, way_up
+from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.state_machines.releases import COPY_DECLINED
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.history import Stored
 from comity.protocol.bodies.contradictions import RULES
 from comity.protocol.bodies.execution import ItemClass, Permit, Vote
-from comity.protocol.deciding.code_reviews import AUTHORED, OUTCOMES
-from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.writing.spelling import assets_as_written
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import AnyRecord
+from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import AnyRecord
 
 RecordsAbout = Callable[[bytes], Sequence[Stored]]
 ADVERSE: Final = ("revocation", "suspension", "actuation", "observation", "verification", "misbehaviour")

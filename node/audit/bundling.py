@@ -13,7 +13,7 @@ import msgspec
 from comity.attestation.authority.epochs import chain
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.store.history import History, Stored
-from comity.protocol.deciding.relied_records import closure
+from comity.protocol.decision_inputs.record_dependencies import closure
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.bundle import governing_bodies
 from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX

@@ -15,7 +15,6 @@ import msgspec
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.logs.witness import with_two_histories
-from comity.node.audit.folder import verified_bundle
 from comity.node.audit.log_files import (
     Keys,
     Mark,
@@ -32,6 +31,7 @@ from comity.node.audit.missing_rows import add_missing_rows
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.prunings import Prunings, controls_among
 from comity.node.audit.rows import Row
+from comity.node.audit.signed_folder import verified_bundle
 from comity.node.audit.statement import Audit
 from comity.node.audit.store_gaps import NAMED_MAX
 from comity.node.audit.timeline import Arrival, is_of_timeline, timeline_of
@@ -39,8 +39,8 @@ from comity.node.audit.witnesses import confirm, read_witnesses
 from comity.node.store.history import Stored
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import ASK_PAST_S, LATE_S
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.toml_values import date_of
 
 
 def derive_verdict(

@@ -12,18 +12,18 @@ from typing import Final
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit.completeness import add_late, derive_verdict
-from comity.node.audit.folder import STATEMENT, digest_of, verified_statement
+from comity.node.audit.file_encoding import rows_in
 from comity.node.audit.log_files import Earlier, Mark, Stated, headers_of, ids_of, roots_of, scratch_database
 from comity.node.audit.log_verdict import Log, Verdict
+from comity.node.audit.signed_folder import STATEMENT, digest_of, verified_statement
 from comity.node.audit.statement import Audit, audit_in
-from comity.node.audit.tables import rows_in
 from comity.node.audit.wording import NEWEST_FORM, load_wording
-from comity.node.audit.zipped import unpacked
+from comity.node.audit.zip_extraction import unpacked
 from comity.node.store.history import Heading
 from comity.protocol.bodies.control_changes import number_in
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import LATE_S
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 GONE_NAMED_MAX: Final = 12
 """Removed records that are named for each log: those of two decisions."""

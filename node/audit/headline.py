@@ -14,7 +14,7 @@ from comity.node.audit.log_verdict import Verdict
 from comity.node.audit.statement import Audit
 from comity.node.audit.timeline import Part
 from comity.node.audit.wording import Wording
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,11 +20,11 @@ import msgspec
 from comity.attestation.logs.notes import SIGNS, Verifier, parse_note, parse_verifier
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, signed_checkpoint
 from comity.attestation.logs.tree import GrowingTree, subtrees_between
-from comity.node.audit.folder import wrong
+from comity.node.audit.signed_folder import wrong
 from comity.node.store.history import Heading, Stored, heading_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX, LATE_S, NOTE_BYTES_MAX
-from comity.protocol.writing.identifiers import DIGEST_BYTES, Natural, Timestamp, has_form
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, Natural, Timestamp, has_form
 
 HEADERS: Final = "log/headers"
 OBSERVATIONS: Final = "log/observations"

@@ -30,19 +30,19 @@ from comity.node.audit.log_files import (
     lines_of,
     roots_of,
 )
-from comity.node.audit.matters import LOOKED_BACK_S, intent_behind
 from comity.node.audit.prunings import Prunings, controls_among
-from comity.node.audit.sources import Sources
+from comity.node.audit.report_context import Sources
+from comity.node.audit.row_sources import LOOKED_BACK_S, intent_behind
 from comity.node.audit.statement import Audit
 from comity.node.audit.store_gaps import check_own
 from comity.node.audit.timeline import is_of_timeline
-from comity.node.client.audit_forms import Checkpointed
+from comity.node.client.audit_client import Checkpointed
 from comity.node.store.history import Stored, heading_of
 from comity.node.store.period_scan import PeriodScan
 from comity.node.store.scan import Scan
-from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.kinds import KINDS
 
 
 class LogWriter:

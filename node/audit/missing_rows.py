@@ -12,11 +12,11 @@ from typing import Final
 
 from comity.node.audit.log_files import OBSERVATIONS, Stated, headers_of, lines_of, scratch_database
 from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.matters import NEED_VERSION, is_about_copies, is_answer
+from comity.node.audit.row_sources import NEED_VERSION, is_about_copies, is_answer
 from comity.node.audit.rows import Row
 from comity.node.audit.statement import Audit
 from comity.node.store.history import Heading, with_body
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 _TABLES: Final = """
 CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;

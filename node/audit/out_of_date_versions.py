@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from typing import Final
 
-from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.node.audit.rows import Row, is_first_fetch
 from comity.node.audit.wording import Wording
 

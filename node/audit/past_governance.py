@@ -8,20 +8,20 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
-from comity.attestation.judgement.case import CompiledPolicy, Governance
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.rules import compile_rules
-from comity.node.audit.term_sentences import describe_term
+from comity.node.audit.reason_messages import describe_term
 from comity.node.audit.unicode_escapes import without_new_characters
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
-from comity.node.client.export_forms import OUTGOING
+from comity.node.client.export_schemas import OUTGOING
 from comity.node.store.history import Stored
 from comity.protocol.bodies.governance import Credential, Epoch, Policy
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.extracts import source_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 Find = Callable[[bytes], Stored | None]
 _SPIFFE = "spiffe://"

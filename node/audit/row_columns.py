@@ -11,8 +11,14 @@ from comity.node.audit.wording import Wording
 from comity.node.store.history import Stored
 from comity.protocol.bodies.engine_media_types import AS_VIEW, enforced, enforcement_of
 from comity.protocol.bodies.execution import Actuation, Content
-from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, ClassedColumns, exempting_key, keys_of
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
+    PLAIN,
+    ClassedColumns,
+    exempting_key,
+    keys_of,
+)
+from comity.protocol.serialization.name_escaping import column_as_written
 
 
 def describe_enforcement(content: Content, words: Wording) -> str:

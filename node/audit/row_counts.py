@@ -11,7 +11,7 @@ from comity.node.audit.row_filter import Question
 from comity.node.audit.rows import OUTCOMES, WITH_RETURNED, Row
 from comity.node.audit.templates import Demand, templates
 from comity.node.audit.wording import load_wording
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 SHOWN_MAX: Final = 1_000
 _USUAL: Final = ("execute", "voted")

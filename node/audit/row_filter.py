@@ -8,9 +8,9 @@ import msgspec
 
 from comity.attestation.policy.releases import EVERYBODY, class_within
 from comity.node.audit.rows import Row
-from comity.protocol.deciding.extracts import source_of
-from comity.protocol.writing.identifiers import Timestamp, pattern_matches
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.serialization.identifiers import Timestamp, pattern_matches
+from comity.protocol.serialization.name_escaping import asset_spelled
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,18 +8,11 @@ from typing import BinaryIO
 
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots
-from comity.node.audit import matters
+from comity.node.audit import row_sources
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.completeness import derive_verdict
-from comity.node.audit.log_verdict import Verdict
-from comity.node.audit.page import page_of
-from comity.node.audit.past_governance import PastGovernance
-from comity.node.audit.row_counts import Tally
-from comity.node.audit.rows import Row
-from comity.node.audit.rows_from_records import Matter
-from comity.node.audit.statement import CSV, LINES, PAGE, Audit
-from comity.node.audit.tables import (
+from comity.node.audit.file_encoding import (
     RULE_KINDS,
     finish_row,
     json_line,
@@ -30,9 +23,16 @@ from comity.node.audit.tables import (
     sheet_head,
     sheet_line,
 )
+from comity.node.audit.html_report import page_of
+from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.row_counts import Tally
+from comity.node.audit.rows import Row
+from comity.node.audit.rows_from_records import Matter
+from comity.node.audit.statement import CSV, LINES, PAGE, Audit
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import BUNDLE_TARGETS_MAX
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.serialization.name_escaping import asset_spelled
 
 
 class Writer:
@@ -48,7 +48,7 @@ class Writer:
         self._targets: dict[bytes, None] = {}
         self._batches = 0
         self._rules: set[bytes] = set()
-        self._against = matters.adverse(store)
+        self._against = row_sources.adverse(store)
         self._findings = Findings(past, self._against)
 
     def write(self, noted: Iterable[Stored], told: OnProgress, *, with_bundles: bool) -> None:
@@ -60,7 +60,7 @@ class Writer:
         with (self.folder / CSV).open("wb") as sheet, (self.folder / LINES).open("wb") as lines:
             sheet.write(sheet_head(self.audit))
             for done, matter in enumerate(
-                matters.matters(store, noted, self._against, question.since, question.before)
+                row_sources.matters(store, noted, self._against, question.since, question.before)
             ):
                 rows = [row for row in matter.rows(self.past, self._findings) if question.has(row)]
                 targets = _targets(matter, rows, store) if rows else []

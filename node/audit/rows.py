@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
-from comity.protocol.deciding.extracts import source_of
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 OUTCOMES: Final = load_wording(NEWEST_FORM).sections["outcome"]
 """The outcomes of rows, each with its meaning in the newest format. Totals are listed in this order in all formats."""

@@ -14,11 +14,12 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
-from comity.attestation.judgement.reviews import CountedStatements
-from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
-from comity.attestation.machines.releasing import (
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.evaluation.claims import PermittedClass, mode_without_claim
+from comity.attestation.evaluation.reviews import CountedStatements
+from comity.attestation.policy.releases import EVERYBODY
+from comity.attestation.state_machines.deletions import DELETED, STORE, deletion_subject
+from comity.attestation.state_machines.releases import (
     COPY_DECLINED,
     COPY_WAITS,
     MEMBER,
@@ -26,22 +27,21 @@ from comity.attestation.machines.releasing import (
     is_fetch,
     only_allows_fetch,
 )
-from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.row_columns import add_columns, classes_of_table, describe_enforcement
 from comity.node.audit.rows import WITH_RETURNED, Row, Texts
-from comity.node.client.look_forms import LOOKED
+from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import Stored
 from comity.protocol.bodies.engine_media_types import is_only_checked
 from comity.protocol.bodies.execution import Actuation, Ask, ClassJudgement, Content, ItemClass, Vote
 from comity.protocol.bodies.outcome import Cause, Mode, Need, ranges_count
-from comity.protocol.deciding.code_reviews import OUTCOMES
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.pooling.records import EXTRACT_TYPE
-from comity.protocol.writing.spelling import assets_as_written, column_as_written
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
+from comity.protocol.serialization.toml_values import date_of
 
 FINDINGS_SAID_MAX: Final = 12
 """Findings in the text of a row. The field `found_since` has all of them."""

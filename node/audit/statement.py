@@ -8,9 +8,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from comity.node.audit.folder import STATEMENT, Statement, decoded, wrong
 from comity.node.audit.log_files import OBSERVATIONS, Stated
 from comity.node.audit.row_filter import Question
+from comity.node.audit.signed_folder import STATEMENT, Statement, decoded, wrong
 from comity.node.audit.store_gaps import Coverage
 from comity.node.audit.wording import NEWEST_FORM, Wording, load_wording
 from comity.node.store.history import Heading

@@ -8,11 +8,11 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.wording import NEWEST_FORM, load_wording
-from comity.node.client.audit_forms import MissingIntent, VotesChecked
+from comity.node.client.audit_client import MissingIntent, VotesChecked
 from comity.node.store.history import History, Stored
 from comity.protocol.limits import ASK_PAST_S
-from comity.protocol.writing.spelling import assets_as_written
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.toml_values import date_of
 
 NAMED_MAX: Final = 1_000
 """Findings that are named. Further ones are counted."""

@@ -16,14 +16,14 @@ import msgspec
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.wording import Wording
-from comity.node.facts.audit_mode_records import AuditMode, audit_modes
+from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
 from comity.node.store.history import Stored
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.governance import Credential, Epoch
-from comity.protocol.deciding.state import TAKING_BACK
-from comity.protocol.writing.kinds import kinds_with
-from comity.protocol.writing.spelling import assets_as_written
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.protocol.serialization.toml_values import date_of
 
 Part: TypeAlias = Literal["enforced", "whole", "witnessed"]
 """The parts of the headline."""

@@ -6,7 +6,7 @@ import re
 from typing import Final
 from unicodedata import ucd_3_2_0
 
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.serialization.name_escaping import assets_as_written
 
 _UNSEEN: Final = re.compile(
     r"[\x00-\x1f\x7f-\xa0\xad\u034f\u0600-\u0605\u061c\u06dd\u070f\u0890\u0891\u08e2\u115f\u1160\u1680\u17b4\u17b5"

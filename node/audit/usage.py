@@ -10,14 +10,14 @@ from typing import Final
 import msgspec
 
 from comity.node.audit.csv_escaping import MARK, line_of
-from comity.node.audit.folder import ROOTS, Statement, decoded, wrong
-from comity.node.audit.matters import READ_MAX, id_of
 from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.row_sources import READ_MAX, id_of
+from comity.node.audit.signed_folder import ROOTS, Statement, decoded, wrong
 from comity.node.messages.pooled import PADDED
 from comity.node.store.history import History, Stored
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.pooling.records import is_for_questions
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.serialization.name_escaping import assets_as_written
 
 LINES: Final = "usage.jsonl"
 CSV: Final = "usage.csv"

@@ -17,7 +17,7 @@ from comity.node.audit.log_verdict import Confirmation, Verdict, Witness
 from comity.node.audit.statement import Audit
 from comity.protocol.bodies.governance import Epoch
 from comity.protocol.limits import COSIGNED_AHEAD_S, INT_MAX, LATE_S
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 
 def read_witnesses(verdict: Verdict, audit: Audit, keyless: Collection[str]) -> None:

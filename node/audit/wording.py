@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phrases
 from comity.node.store.history import Heading
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 NEWEST_FORM: Final = 7
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from comity.node.client.connections import *
-    from comity.node.client.forms import *
-    from comity.node.client.governance_forms import *
-    from comity.node.client.launch_forms import *
+    from comity.node.client.governance_schemas import *
+    from comity.node.client.launch_schemas import *
     from comity.node.client.node_client import NodeClient
     from comity.node.client.node_errors import *
+    from comity.node.client.step_schemas import *
 
 __all__ = [
     "CONTINUATIONS_MAX",
@@ -88,7 +88,14 @@ __all__ = [
     "worker_access",
 ]
 
-_MODULES: Final = ("node_errors", "connections", "node_client", "forms", "governance_forms", "launch_forms")
+_MODULES: Final = (
+    "node_errors",
+    "connections",
+    "node_client",
+    "step_schemas",
+    "governance_schemas",
+    "launch_schemas",
+)
 """The modules that have these names. Those that import much come last."""
 
 

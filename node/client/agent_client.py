@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.client.agent_forms import AgentCredential, AgentDetails, AgentForm, AgentSummary
+from comity.node.client.agent_schemas import AgentCredential, AgentDetails, AgentForm, AgentSummary
 from comity.node.client.connections import NodeAddress
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_errors import NodeError

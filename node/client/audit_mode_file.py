@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches, pattern_within, patterns_overlap
+from comity.protocol.serialization.identifiers import pattern_matches, pattern_within, patterns_overlap
 
 OBSERVED_FILE: Final = "observed.json"
 BYTES_MAX: Final = 1_048_576

@@ -26,7 +26,7 @@ from comity.node.client.node_errors import (
     NodeTimeoutError,
     NodeUnreachableError,
 )
-from comity.node.host.process_lock import has_process
+from comity.node.os_utils.process_lock import has_process
 from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from comity.protocol.deciding.column_classes import words_in
+from comity.protocol.decision_inputs.column_classes import words_in
 
 _CONTACT: Final = r"(.* )?(e ?mail( ?address)?|(tele)?phone( ?(no|number))?|mobile number|iban|card number)"
 _PREDICATE: Final = r"(.* )?(has|had|is|can|no|missing|allows?|accepts|wants|opt(ed)?) "

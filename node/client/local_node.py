@@ -2,7 +2,7 @@
 
 A missing node never starts one. There has to be a sign of development: `dagster dev`, a notebook, or
 `COMITY_LOCAL=1`. In a cluster only that variable counts, and a container that Dagster has launched never starts one.
-The program that founds the coalition and runs the node is `comity.node.local`.
+The program that founds the coalition and runs the node is `comity.node.local_node`.
 
 Each project has a folder of its own in the user's state folder, because a project may be read-only and keys must not
 get into images. The folder has a home for the project without rules, and one for the project with rules.
@@ -176,10 +176,10 @@ class LocalNode:
             raise ConfigError(f"Cannot start the local node in {self.state}: {exc}") from exc
 
     def _spawn(self, action: str, lock: int) -> None:
-        """Run `comity.node.local`, and wait until it reports that the node answers, or an error."""
+        """Run `comity.node.local_node`, and wait until it reports that the node answers, or an error."""
         if self.log.exists() and self.log.stat().st_size > LOG_BYTES_MAX:
             self.log.unlink()
-        words = (sys.executable, "-P", "-m", "comity.node.local", action, str(self.home), str(lock))
+        words = (sys.executable, "-P", "-m", "comity.node.local_node", action, str(self.home), str(lock))
         with (
             self.log.open("ab") as log,
             # It leaves the node to a child of its own, and ends at once.

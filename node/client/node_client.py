@@ -40,12 +40,58 @@ from comity.node.client.node_errors import (
     TokenWrongError,
     error_of_answer,
 )
-from comity.node.host.process_lock import how_to_stop
+from comity.node.os_utils.process_lock import how_to_stop
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import (
+    from comity.node.client.code_schemas import CodeForm, CodeLook, CodeStatement
+    from comity.node.client.column_schemas import ComparedColumns, ContactColumns
+    from comity.node.client.expiry_schemas import Ending
+    from comity.node.client.explanation_responses import DecisionWorkings, Reasons
+    from comity.node.client.export_schemas import Exports, ReturnedColumns
+    from comity.node.client.governance_responses import (
+        Coalition,
+        CredentialEntry,
+        Departure,
+        EpochProposal,
+        NamedRecord,
+        ObservationReport,
+        OpenedInvitation,
+        OwnerPolicyEntry,
+        PageLink,
+        RecordDetails,
+        ReleaseEntry,
+        RevocationEntry,
+        TakenRecord,
+        TransitionEntry,
+    )
+    from comity.node.client.governance_schemas import (
+        DecisionTrialAnswer,
+        DecisionTrialForm,
+        DeclineForm,
+        DeletionAnswer,
+        DeletionForm,
+        DraftForm,
+        GovernedForm,
+        InvitationForm,
+        KeptResults,
+        OldVersion,
+        ProposalForm,
+        ReleaseAnswer,
+        ReleaseForm,
+    )
+    from comity.node.client.key_transport import KeysAnswer, KeysForm, SealedVersions
+    from comity.node.client.launch_schemas import (
+        EndedRunAnswer,
+        EndedRunForm,
+        LaunchAnswer,
+        LaunchForm,
+        RunStanding,
+        StandingsForm,
+    )
+    from comity.node.client.list_filters import Listed, Selection
+    from comity.node.client.responses import (
         DecisionDetails,
         DecisionSummary,
         IntentDetails,
@@ -53,11 +99,8 @@ if TYPE_CHECKING:
         NodeStatus,
         WaitingIntent,
     )
-    from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
-    from comity.node.client.column_forms import ComparedColumns, ContactColumns
-    from comity.node.client.ending_forms import Ending
-    from comity.node.client.export_forms import Exports, ReturnedColumns
-    from comity.node.client.forms import (
+    from comity.node.client.result_preview_schemas import LookPart, ResultDetails
+    from comity.node.client.step_schemas import (
         ActuationAnswer,
         ActuationForm,
         CheckAnswer,
@@ -85,50 +128,7 @@ if TYPE_CHECKING:
         WithdrawalAnswer,
         WithdrawalForm,
     )
-    from comity.node.client.governance_answers import (
-        Coalition,
-        CredentialEntry,
-        Departure,
-        EpochProposal,
-        NamedRecord,
-        ObservationReport,
-        OpenedInvitation,
-        OwnerPolicyEntry,
-        PageLink,
-        RecordDetails,
-        ReleaseEntry,
-        RevocationEntry,
-        TakenRecord,
-        TransitionEntry,
-    )
-    from comity.node.client.governance_forms import (
-        DecisionTrialAnswer,
-        DecisionTrialForm,
-        DeclineForm,
-        DeletionAnswer,
-        DeletionForm,
-        DraftForm,
-        GovernedForm,
-        InvitationForm,
-        KeptResults,
-        OldVersion,
-        ProposalForm,
-        ReleaseAnswer,
-        ReleaseForm,
-    )
-    from comity.node.client.key_forms import KeysAnswer, KeysForm, SealedVersions
-    from comity.node.client.launch_forms import (
-        EndedRunAnswer,
-        EndedRunForm,
-        LaunchAnswer,
-        LaunchForm,
-        RunStanding,
-        StandingsForm,
-    )
-    from comity.node.client.look_forms import LookPart, ResultDetails
-    from comity.node.client.reason_answers import DecisionWorkings, Reasons
-    from comity.node.client.selections import Listed, Selection
-    from comity.node.client.version_answers import (
+    from comity.node.client.version_responses import (
         AssetsMade,
         AssetUses,
         Lineage,
@@ -265,62 +265,62 @@ class NodeClient:
 
     def submit_step(self, form: StepForm) -> StepAnswer:
         """Submit a step's intent, or reuse a matching one. Wait up to `form.wait_s` seconds for a decision."""
-        from comity.node.client.forms import StepAnswer
+        from comity.node.client.step_schemas import StepAnswer
 
         return self._post("/v1/steps", form, StepAnswer, wait_s=form.wait_s)
 
     def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
         """Get an intent's status, waiting up to `wait_s` seconds for the step to be able to proceed or to end."""
-        from comity.node.client.forms import StepAnswer
+        from comity.node.client.step_schemas import StepAnswer
 
         query = f"?wait_s={wait_s:g}" if wait_s else ""
         return self._get(f"/v1/steps/{_quoted(intent)}{query}", StepAnswer, wait_s=wait_s)
 
     def compared_columns(self, intent: str) -> ComparedColumns:
         """Get the classified columns of a permitted step's inputs."""
-        from comity.node.client.column_forms import ComparedColumns
+        from comity.node.client.column_schemas import ComparedColumns
 
         return self._get(f"/v1/steps/{_quoted(intent)}/columns", ComparedColumns)
 
     def contact_columns(self, form: ContactColumns) -> ContactColumns:
         """Report which columns of an output in audit mode appear to contain personal data."""
-        from comity.node.client.column_forms import ContactColumns
+        from comity.node.client.column_schemas import ContactColumns
 
         return self._post("/v1/contact-columns", form, ContactColumns)
 
     def returned_columns(self, form: ReturnedColumns) -> ReturnedColumns:
         """Report the columns that a step returned for an export."""
-        from comity.node.client.export_forms import ReturnedColumns
+        from comity.node.client.export_schemas import ReturnedColumns
 
         return self._post("/v1/returned-columns", form, ReturnedColumns)
 
     def endings(self) -> list[Ending]:
         """List your organization's certificates, credentials, and other expiring items that were not renewed."""
-        from comity.node.client.ending_forms import Ending
+        from comity.node.client.expiry_schemas import Ending
 
         return self._get("/v1/endings", list[Ending])
 
     def exports(self) -> Exports:
         """List your organization's exports with their kept, masked, withheld, and undecided columns."""
-        from comity.node.client.export_forms import Exports
+        from comity.node.client.export_schemas import Exports
 
         return self._get("/v1/exports", Exports)
 
     def read(self, form: ReadForm) -> ReadAnswer:
         """Have the node verify an input's bytes before you deserialize them."""
-        from comity.node.client.forms import ReadAnswer
+        from comity.node.client.step_schemas import ReadAnswer
 
         return self._post("/v1/reads", replace(form, knows_salts=True), ReadAnswer)
 
     def launch(self, form: LaunchForm) -> LaunchAnswer:
         """Request decisions on a run's steps before launching it, waiting up to `form.wait_s` seconds."""
-        from comity.node.client.launch_forms import LaunchAnswer
+        from comity.node.client.launch_schemas import LaunchAnswer
 
         return self._post("/v1/launches", form, LaunchAnswer, wait_s=form.wait_s)
 
     def standings(self, form: StandingsForm) -> list[RunStanding]:
         """Get the status of held runs."""
-        from comity.node.client.launch_forms import RunStanding
+        from comity.node.client.launch_schemas import RunStanding
 
         return self._post("/v1/launches/standings", form, list[RunStanding])
 
@@ -330,85 +330,85 @@ class NodeClient:
 
     def end_run(self, form: EndedRunForm) -> EndedRunAnswer:
         """Tell the node that a held run will not continue. Return the intents that were withdrawn with it."""
-        from comity.node.client.launch_forms import EndedRunAnswer
+        from comity.node.client.launch_schemas import EndedRunAnswer
 
         return self._post("/v1/launches/ended", form, EndedRunAnswer)
 
     def start(self, form: StartForm) -> StartAnswer:
         """Start work on an output. Raise `NotPermittedError` if the permit no longer allows it."""
-        from comity.node.client.forms import StartAnswer
+        from comity.node.client.step_schemas import StartAnswer
 
         return self._post("/v1/starts", form, StartAnswer)
 
     def actuate(self, form: ActuationForm) -> ActuationAnswer:
         """Record a materialized output. The response contains the sidecar to store next to it."""
-        from comity.node.client.forms import ActuationAnswer
+        from comity.node.client.step_schemas import ActuationAnswer
 
         return self._post("/v1/actuations", form, ActuationAnswer)
 
     def discard(self, form: DiscardForm) -> DiscardAnswer:
         """Record that a staged result was discarded, and why."""
-        from comity.node.client.forms import DiscardAnswer
+        from comity.node.client.step_schemas import DiscardAnswer
 
         return self._post("/v1/discards", form, DiscardAnswer)
 
     def check(self, form: CheckForm) -> CheckAnswer:
         """Record the result of a check on a version."""
-        from comity.node.client.forms import CheckAnswer
+        from comity.node.client.step_schemas import CheckAnswer
 
         return self._post("/v1/checks", form, CheckAnswer)
 
     def published(self, form: PublishedForm) -> GovernanceForm:
         """Record that a version is being copied to partners, and return its governance state."""
-        from comity.node.client.forms import GovernanceForm
+        from comity.node.client.step_schemas import GovernanceForm
 
         return self._post("/v1/publications", form, GovernanceForm)
 
     def refused(self, form: RefusalForm) -> RefusalAnswer:
         """Report why the pipeline integration refused a step without a vote, so that `why` can show it."""
-        from comity.node.client.forms import RefusalAnswer
+        from comity.node.client.step_schemas import RefusalAnswer
 
         return self._post("/v1/refusals", form, RefusalAnswer)
 
     def table_read(self, form: TableReadForm) -> TableReadAnswer:
         """Find the governed assets stored in a table that a step reads without declaring it."""
-        from comity.node.client.forms import TableReadAnswer
+        from comity.node.client.step_schemas import TableReadAnswer
 
         return self._post("/v1/table-reads", form, TableReadAnswer)
 
     def failed(self, form: FailureForm) -> FailureAnswer:
         """Report that a step failed without a result, for OpenLineage."""
-        from comity.node.client.forms import FailureAnswer
+        from comity.node.client.step_schemas import FailureAnswer
 
         return self._post("/v1/failures", form, FailureAnswer)
 
     def keys(self, form: KeysForm) -> KeysAnswer:
         """Get the keys for sealed inputs. The node requests them from the members that wrote the inputs."""
-        from comity.node.client.key_forms import KeysAnswer
+        from comity.node.client.key_transport import KeysAnswer
 
         return self._post("/v1/keys", form, KeysAnswer, KEYS_S)
 
     def sealed_versions(self, versions: list[str]) -> SealedVersions:
         """Check which of the given versions from your organization must be sealed."""
-        from comity.node.client.key_forms import SealedVersions
+        from comity.node.client.key_transport import SealedVersions
 
         return self._post("/v1/sealed-versions", SealedVersions(versions), SealedVersions)
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
         """Check whether the policy allows a member to receive a copy of one of your organization's versions."""
-        from comity.node.client.governance_forms import ReleaseAnswer
+        from comity.node.client.governance_schemas import ReleaseAnswer
 
         return self._post("/v1/releases", form, ReleaseAnswer)
 
     def kept_results(self) -> list[KeptResults]:
         """List the versions that stores must retain for per-version approval, and those that are approved."""
-        from comity.node.client.governance_forms import KeptResults
+        from comity.node.client.governance_schemas import KeptResults
 
         return self._get("/v1/kept-results", list[KeptResults])
 
     def out_of_date(self, place: Literal["exchange", "store"]) -> list[OldVersion]:
         """List your out-of-date versions. For the exchange, list only those whose copies must be deleted."""
-        from comity.node.client.governance_forms import OldVersion
+        from comity.node.client.governance_schemas import OldVersion
 
         old: list[OldVersion] = []
         while page := self._get(
@@ -419,7 +419,7 @@ class NodeClient:
 
     def deleted(self, form: DeletionForm) -> DeletionAnswer:
         """Have the node sign a record stating that a store has no files left for an out-of-date version."""
-        from comity.node.client.governance_forms import DeletionAnswer
+        from comity.node.client.governance_schemas import DeletionAnswer
 
         return self._post("/v1/deletions", form, DeletionAnswer)
 
@@ -429,14 +429,14 @@ class NodeClient:
         `tier` is the trust tier to assume, from 0 to 3. If it is None, the node uses the tier of the request's context
         or, if there is none, the tier of a governed step.
         """
-        from comity.node.client.forms import ExplainAnswer
+        from comity.node.client.step_schemas import ExplainAnswer
 
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/explanations{query}", form, ExplainAnswer)
 
     def governed_assets(self) -> GovernedForm:
         """List the assets that are covered by a signed policy, and those that are in audit mode."""
-        from comity.node.client.governance_forms import GovernedForm
+        from comity.node.client.governance_schemas import GovernedForm
 
         return self._get("/v1/governed-assets", GovernedForm)
 
@@ -447,7 +447,7 @@ class NodeClient:
             out_of_date: include versions that are out of date because of a withdrawal.
             complete: include versions that no step can read for any other reason, each with its `problem`.
         """
-        from comity.node.client.forms import PartnerAsset
+        from comity.node.client.step_schemas import PartnerAsset
 
         options = {"out_of_date": out_of_date, "complete": complete}
         query = "&".join(f"{name}=true" for name, is_set in options.items() if is_set)
@@ -465,7 +465,7 @@ class NodeClient:
 
     def listed(self, name: ListName, chosen: Selection) -> Listed:
         """Get one filtered page of a list. For the next page, pass `Listed.next` as `chosen.before`."""
-        from comity.node.client.selections import LEFT_OUT, NEXT, Listed
+        from comity.node.client.list_filters import LEFT_OUT, NEXT, Listed
 
         answer, headers = self._answered("GET", f"/v1/{name}{chosen.query()}", None)
         return Listed(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
@@ -542,7 +542,7 @@ class NodeClient:
 
     def look(self, record: bytes) -> list[LookPart]:
         """Preview a result's rows with a request that a person has just signed. Requires the operator token."""
-        from comity.node.client.look_forms import LookForm, LookPart
+        from comity.node.client.result_preview_schemas import LookForm, LookPart
 
         return self._post(
             "/v1/looks", LookForm(base64.b64encode(record).decode()), list[LookPart], WAIT_S_MAX
@@ -559,15 +559,15 @@ class NodeClient:
 
     def explain_under(self, draft: DraftForm, form: StepForm, tier: int | None = None) -> ExplainAnswer:
         """Explain a step as if draft policies were active. `tier` is the same as in `explain`."""
-        from comity.node.client.forms import ExplainAnswer
-        from comity.node.client.governance_forms import StepTrialForm
+        from comity.node.client.governance_schemas import StepTrialForm
+        from comity.node.client.step_schemas import ExplainAnswer
 
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/policy-trials/explanations{query}", StepTrialForm(draft, form), ExplainAnswer)
 
     def try_decisions(self, form: DecisionTrialForm) -> DecisionTrialAnswer:
         """Get one page of the past decisions that would have been different under draft policies."""
-        from comity.node.client.governance_forms import DecisionTrialAnswer
+        from comity.node.client.governance_schemas import DecisionTrialAnswer
 
         return self._post("/v1/policy-trials/decisions", form, DecisionTrialAnswer)
 
@@ -603,19 +603,19 @@ class NodeClient:
 
     def verify_version(self, form: VerificationForm) -> VerificationAnswer:
         """Publish a verification result for a version. The node signs it on behalf of your organization."""
-        from comity.node.client.forms import VerificationAnswer
+        from comity.node.client.step_schemas import VerificationAnswer
 
         return self._post("/v1/verifications", form, VerificationAnswer)
 
     def withdraw_verification(self, form: WithdrawalForm) -> WithdrawalAnswer:
         """Withdraw a report that this node published about a version."""
-        from comity.node.client.forms import WithdrawalAnswer
+        from comity.node.client.step_schemas import WithdrawalAnswer
 
         return self._post("/v1/verifications/withdrawals", form, WithdrawalAnswer)
 
     def withdraw_intent(self, form: WithdrawalForm) -> WithdrawalAnswer:
         """Withdraw one of this node's undecided intents."""
-        from comity.node.client.forms import WithdrawalAnswer
+        from comity.node.client.step_schemas import WithdrawalAnswer
 
         return self._post("/v1/intents/withdrawals", form, WithdrawalAnswer)
 

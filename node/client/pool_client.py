@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.key_forms import ciphers
+from comity.node.client.key_transport import ciphers
 from comity.node.client.node_client import NodeClient, _decoded
-from comity.node.client.pool_forms import (
+from comity.node.client.pool_schemas import (
     CollectForm,
     OfferChange,
     OfferedTable,
@@ -28,7 +28,7 @@ from comity.node.client.pool_forms import (
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, heading_in
 from comity.protocol.limits import BUNDLE_BYTES_MAX
-from comity.protocol.pooling.figure_tables import FigureTable
+from comity.protocol.pooling.display_tables import FigureTable
 from comity.protocol.pooling.files import FiguresFile
 
 READ_S: Final = 600.0

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.protocol.errors import ComityError
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 NAME_BYTES_MAX: Final = 1_024
 """The size of a name that `why` is asked about: an asset with its partition."""

@@ -121,7 +121,7 @@ def publish_schemas(schemas: dict[str, Any]) -> dict[str, Any]:
 def publish_references(value: Any) -> Any:
     """Return a copy of part of a JSON schema, with published names in every `$ref` and `title`."""
     if isinstance(value, list):
-        return [publish_references(item) for item in cast("list[Any]", value)]
+        return [publish_references(item) for item in cast("list[object]", value)]
     if not isinstance(value, dict):
         return value
     published = {key: publish_references(item) for key, item in cast("dict[str, Any]", value).items()}

@@ -17,7 +17,9 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from comity.node.client.forms import (
+from comity.node.client.pool_schemas import OfferForm
+from comity.node.client.result_preview_schemas import Look, LookPart
+from comity.node.client.step_schemas import (
     ColumnNoteForm,
     ContextForm,
     PermittedOutput,
@@ -25,13 +27,11 @@ from comity.node.client.forms import (
     StepForm,
     TermForm,
 )
-from comity.node.client.look_forms import Look, LookPart
-from comity.node.client.pool_forms import OfferForm
-from comity.node.host.memory_folder import memory_folder
+from comity.node.os_utils.memory_folder import memory_folder
 from comity.protocol.errors import ComityError
 from comity.protocol.pooling.files import FiguresFile
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
 """Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""

@@ -11,7 +11,7 @@ import msgspec
 
 from comity.node.client.node_client import NodeClient, _decoded, _quoted
 from comity.node.client.node_errors import AnswerInvalidError
-from comity.node.client.share_forms import FilePartAnswer, PartnerFile, RangeForm, ShareForm, ShareState
+from comity.node.client.share_schemas import FilePartAnswer, PartnerFile, RangeForm, ShareForm, ShareState
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRange, split_answer
 

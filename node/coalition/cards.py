@@ -16,14 +16,14 @@ from comity.attestation.authority.signing import holder_key_problem, key_problem
 from comity.node.coalition.coalition_file import MemberEntry, NodeEntry
 from comity.node.coalition.connectivity import ADD_ADDRESS, meeting_warnings
 from comity.node.coalition.warnings import FileWarning, warning
-from comity.node.home.address import ADDRESSES, dial_addresses
-from comity.node.home.private_files import PUBLIC, read_toml, write_file
+from comity.node.node_dir.address import ADDRESSES, dial_addresses
+from comity.node.node_dir.private_files import PUBLIC, read_toml, write_file
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NAMESPACES_PER_MEMBER_MAX
-from comity.protocol.writing.identifiers import MemberId, SpiffeId, member_of
-from comity.protocol.writing.toml_document import CARD, TomlDocument, TomlFormat, parse_toml
-from comity.protocol.writing.toml_values import DIGEST, KEY, digest_of, key_of, literal
+from comity.protocol.serialization.identifiers import MemberId, SpiffeId, member_of
+from comity.protocol.serialization.toml_document import CARD, TomlDocument, TomlFormat, parse_toml
+from comity.protocol.serialization.toml_values import DIGEST, KEY, digest_of, key_of, literal
 
 CARD_BYTES_MAX: Final = 16_384
 """A few keys and addresses."""

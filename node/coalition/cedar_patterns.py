@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from comity.attestation.policy.releases import class_within
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.deciding.extracts import EXTRACTS
-from comity.protocol.writing.identifiers import patterns_overlap
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.decision_inputs.extracts import EXTRACTS
+from comity.protocol.serialization.identifiers import patterns_overlap
+from comity.protocol.serialization.name_escaping import parts_of
 
 
 def condition_for(entry: AssetRule, earlier: Sequence[AssetRule], name: str, below: str = "") -> str:

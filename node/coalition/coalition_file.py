@@ -30,15 +30,15 @@ import msgspec
 
 from comity.attestation.authority.signing import holder_key_problem, key_problem
 from comity.attestation.bundles.roots import Roots, roots_at
-from comity.node.home.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
-from comity.node.home.private_files import PUBLIC, read_file, write_file
+from comity.node.node_dir.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
+from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
 from comity.node.store.rows import coalition_of
 from comity.protocol.bodies.governance import Epoch, Member, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import (
     MemberId,
     Natural,
     ShortText,
@@ -47,8 +47,8 @@ from comity.protocol.writing.identifiers import (
     has_form,
     member_of,
 )
-from comity.protocol.writing.kinds import KINDS
-from comity.protocol.writing.toml_document import (
+from comity.protocol.serialization.kinds import KINDS
+from comity.protocol.serialization.toml_document import (
     COALITION,
     Field,
     Key,
@@ -57,7 +57,7 @@ from comity.protocol.writing.toml_document import (
     TomlFormat,
     parse_toml,
 )
-from comity.protocol.writing.toml_values import (
+from comity.protocol.serialization.toml_values import (
     DATE,
     DIGEST,
     KEY,

@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from comity.node.client.column_forms import LABELS_MAX, PERSONS, ColumnShape, describe_values
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.client.column_schemas import LABELS_MAX, PERSONS, ColumnShape, describe_values
+from comity.node.coalition.personal_column_names import personal_columns
 
 ROWS_MIN: Final = 50
 """Fewer values do not show whether a text is a label that repeats, or belongs to one person."""

@@ -13,7 +13,7 @@ from itertools import combinations
 from typing import Final
 
 from comity.node.coalition.warnings import FileWarning, warning
-from comity.node.home.address import is_local
+from comity.node.node_dir.address import is_local
 
 ADD_ADDRESS: Final = "comity node start --address HOST:PORT"
 

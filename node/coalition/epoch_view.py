@@ -16,11 +16,11 @@ from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.policy.rules import ParsedRule, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
+from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot, signers_of
 from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
+from comity.node.coalition.file_verification import CoalitionStanding, verified
 from comity.node.coalition.table_terms import terms_in_words
-from comity.node.coalition.verifying import CoalitionStanding, verified
-from comity.node.messages.sentences import need_sentence, obligation_sentence
+from comity.node.messages.reason_text import need_sentence, obligation_sentence
 from comity.protocol.bodies.governance import (
     AssetRule,
     ColumnClass,
@@ -33,8 +33,8 @@ from comity.protocol.bodies.governance import (
 from comity.protocol.bodies.outcome import Need, Obligation
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.writing.body_decoding import B, decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import B, decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 
 Plain = dict[str, Any]
 

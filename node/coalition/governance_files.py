@@ -18,8 +18,9 @@ import msgspec
 from comity.attestation.bundles.roots import parse_roots
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.nesting_guard import LintProblem
-from comity.node.client.governance_forms import DraftForm
-from comity.node.coalition.export_lines import with_exports
+from comity.node.client.governance_schemas import DraftForm
+from comity.node.coalition.entry_settings import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
+from comity.node.coalition.export_settings import with_exports
 from comity.node.coalition.policy_file_keys import (
     WANTED,
     WANTED_OF_POLICY,
@@ -31,10 +32,9 @@ from comity.node.coalition.policy_file_keys import (
     TaxonomyFile,
 )
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.node.coalition.rule_lines import STANDARD_SENTENCES, Lines, compile_lines, standard_rules
 from comity.node.coalition.table_terms import entries_for, read_tables
 from comity.node.coalition.warnings import FileWarning, warnings_among
-from comity.node.home.private_files import read_file, read_toml
+from comity.node.node_dir.private_files import read_file, read_toml
 from comity.protocol.bodies.governance import (
     AssetRule,
     AuthorityClass,
@@ -46,24 +46,31 @@ from comity.protocol.bodies.governance import (
     Release,
     Taxonomy,
 )
-from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
-from comity.protocol.deciding.execution_modes import least_harmful_first
+from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, WORDS_MAX, words_in
+from comity.protocol.decision_inputs.execution_modes import least_harmful_first
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import (
     ROOTS_BYTES_MAX,
     SALT_BYTES,
     STRING_BYTES_MAX,
 )
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import (
     AssetPattern,
     Code,
     has_form,
 )
-from comity.protocol.writing.spelling import column_spelled, pattern_spelled
-from comity.protocol.writing.toml_document import POLICY, TAXONOMY, Key, TomlDocument, decode_text, parse_toml
+from comity.protocol.serialization.name_escaping import column_spelled, pattern_spelled
+from comity.protocol.serialization.toml_document import (
+    POLICY,
+    TAXONOMY,
+    Key,
+    TomlDocument,
+    decode_text,
+    parse_toml,
+)
 
 FILE_BYTES_MAX: Final = 1_048_576
 """A classification of a thousand assets with their columns: as large as a body."""

@@ -18,20 +18,26 @@ from textwrap import fill
 from typing import Any, Final
 
 from comity.attestation.policy.lint import names_in_rules
-from comity.node.client.export_signs import MadeTable, managers_elsewhere, suggest_export
+from comity.node.client.export_detection import MadeTable, managers_elsewhere, suggest_export
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
-from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
+from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
+from comity.node.coalition.personal_column_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
-from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
-from comity.node.home.private_files import PUBLIC, translated, write_file
 from comity.node.messages.commands import for_coalition
+from comity.node.node_dir.private_files import PUBLIC, translated, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.deciding.column_classes import WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
+from comity.protocol.decision_inputs.column_classes import (
+    WILDCARD,
+    WORDS_MAX,
+    key_in_policy,
+    keys_of,
+    words_in,
+)
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, column_spelled, parts_of, pattern_spelled
-from comity.protocol.writing.toml_values import quote
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, column_spelled, parts_of, pattern_spelled
+from comity.protocol.serialization.toml_values import quote
 
 RULES_FILE: Final = "policy.cedar"
 TAXONOMY_FILE: Final = "taxonomy.toml"

@@ -13,8 +13,8 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.client.problems import Refused
-from comity.node.home.address import dial_addresses
-from comity.protocol.writing.identifiers import Digest, MemberId, Timestamp, sha256
+from comity.node.node_dir.address import dial_addresses
+from comity.protocol.serialization.identifiers import Digest, MemberId, Timestamp, sha256
 
 PREFIX: Final = "comity1"
 SECRET_BYTES: Final = 16

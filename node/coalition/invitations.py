@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 import trio
 
-from comity.gossip.guests import Receiver
+from comity.gossip.invitees import Receiver
 from comity.gossip.transport import Transport
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, parse_card, read_card
 from comity.node.coalition.coalition_file import format_coalition, parse_coalition, read_coalition
-from comity.node.coalition.founding import certificate_for
-from comity.node.coalition.invitation_forms import (
+from comity.node.coalition.epoch_proposals import proposals
+from comity.node.coalition.epoch_signing import certificate_for
+from comity.node.coalition.invitation_messages import (
     REQUEST_BYTES_MAX,
     Answer,
     Folder,
@@ -33,16 +34,15 @@ from comity.node.coalition.invitation_forms import (
     unpacked,
 )
 from comity.node.coalition.memberships import place_of
-from comity.node.coalition.proposing import proposals
 from comity.node.core.peers import peers_from
 from comity.node.core.service import Service
-from comity.node.home.address import is_local
-from comity.node.home.home import Home
+from comity.node.node_dir.address import is_local
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.limits import SIGNING_S_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import OpenedInvitation
+    from comity.node.client.governance_responses import OpenedInvitation
 
 DIRECT_MAX: Final = 32
 """Invitations at the node's own address, enough for each member of two coalitions. Ended ones make room."""

@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 
 from comity.node.client.coalition_choice import COALITIONS_MAX, HomeCoalition, Part, chosen, present
 from comity.node.client.problems import Refused
+from comity.node.coalition.asset_coverage import reach_of, read_note
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.covered_asset_notes import reach_of, read_note
-from comity.node.coalition.founding import epoch_of
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
+from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 
 

@@ -13,12 +13,12 @@ from typing import Any
 
 from comity.attestation.authority.signing import merge_signatures
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry, NodeEntry
-from comity.node.coalition.founding import completed
-from comity.node.coalition.verifying import verified
+from comity.node.coalition.epoch_signing import completed
+from comity.node.coalition.file_verification import verified
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,17 +17,17 @@ from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.releases import EVERYBODY
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.connectivity import meeting_warnings, with_address
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of, taxonomy_of
-from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy, read_taxonomy
 from comity.node.coalition.table_terms import table_doubts
 from comity.node.coalition.warnings import FileWarning, warning, warning_at, warnings_among
-from comity.node.home.private_files import read_toml
+from comity.node.node_dir.private_files import read_toml
 from comity.protocol.bodies.governance import Member, Policy, Taxonomy
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import AssetName
-from comity.protocol.writing.toml_document import Key, TomlDocument, nearest
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.toml_document import Key, TomlDocument, nearest
 
 _NEAR: Final = 0.75
 """How alike a part of a path and a misspelling of it are, by difflib's ratio."""

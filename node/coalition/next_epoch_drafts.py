@@ -18,7 +18,7 @@ from comity.attestation.authority.signing import Signer, add_signature, key_id
 from comity.attestation.bundles.engine_ids import ENGINES, engine_id, vectors_digest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
-from comity.node.coalition.founding import (
+from comity.node.coalition.epoch_signing import (
     completed,
     digest_of,
     digests_of,
@@ -29,10 +29,10 @@ from comity.node.coalition.founding import (
 )
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.policy_editions import require_readable
-from comity.node.home.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
-from comity.node.home.signing_devices import Device
+from comity.node.node_dir.keystore import Passphrase, is_encrypted, is_public, load_key, load_public
+from comity.node.node_dir.signing_devices import Device
 from comity.protocol.bodies.governance import Epoch, Member, PublicKey, Taxonomy
-from comity.protocol.deciding.editions import Edition, engine_for
+from comity.protocol.decision_inputs.editions import Edition, engine_for
 from comity.protocol.errors import ConfigError
 
 BALLOTS_FROM: Final = 4

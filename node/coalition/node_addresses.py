@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
-from comity.node.home.address import ADDRESSES_MAX, dial_address, is_local
+from comity.node.node_dir.address import ADDRESSES_MAX, dial_address, is_local
 from comity.protocol.bodies.governance import Address, NodeCertificate
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def stated_addresses(core: CoalitionCore) -> dict[str, tuple[str, ...]]:

@@ -26,15 +26,15 @@ from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.warnings import FileWarning, warning_at
-from comity.node.home.private_files import read_file, read_toml
+from comity.node.node_dir.private_files import read_file, read_toml
 from comity.node.sql_tracing.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.value_obligations import PSEUDONYM
+from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, column_spelled, has_member, parts_of
-from comity.protocol.writing.toml_document import Key
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, column_spelled, has_member, parts_of
+from comity.protocol.serialization.toml_document import Key
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.policy.rules import rule_beyond
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.facts.record_limits import in_words
+from comity.node.derived_state.record_limits import in_words
 from comity.protocol.bodies.governance import Policy
-from comity.protocol.deciding.column_classes import PLAIN, key_in_policy, keys_of
-from comity.protocol.deciding.editions import BOUNDS, Edition, engine_for, excess
+from comity.protocol.decision_inputs.column_classes import PLAIN, key_in_policy, keys_of
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition, engine_for, excess
 from comity.protocol.errors import ConfigError
 
 

@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
-from comity.protocol.deciding.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import names_among
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, pattern_spelled
-from comity.protocol.writing.toml_document import TomlDocument, parse_toml, with_items, with_value
-from comity.protocol.writing.toml_values import quote
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, pattern_spelled
+from comity.protocol.serialization.toml_document import TomlDocument, parse_toml, with_items, with_value
+from comity.protocol.serialization.toml_values import quote
 
 _OWN_TABLE: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")
 """The header of a table within an entry, such as `[assets.mask]`."""

@@ -13,8 +13,8 @@ import msgspec
 from comity.protocol.bodies.governance import (
     ColumnClass,
 )
-from comity.protocol.deciding.execution_modes import WAYS, Way
-from comity.protocol.deciding.value_obligations import PERIOD_DAYS_MAX
+from comity.protocol.decision_inputs.execution_modes import WAYS, Way
+from comity.protocol.decision_inputs.value_obligations import PERIOD_DAYS_MAX
 from comity.protocol.limits import (
     COLUMN_CHARS_MAX,
     COLUMNS_MAX,
@@ -31,7 +31,7 @@ from comity.protocol.pooling.terms import (
     LeastGroup,
     PerDay,
 )
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.identifiers import (
     ClassName,
     Code,
     MemberId,
@@ -39,7 +39,7 @@ from comity.protocol.writing.identifiers import (
     Recipient,
     ShortText,
 )
-from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.serialization.name_escaping import column_spelled
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""

@@ -17,18 +17,18 @@ import msgspec
 
 from comity.attestation.policy.lint import names_in_rules
 from comity.attestation.policy.releases import class_within
-from comity.node.client.forms import PermittedOutput
+from comity.node.client.step_schemas import PermittedOutput
+from comity.node.coalition.entry_settings import REPLACING, Line
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.policy_file_keys import AssetEntry
 from comity.node.coalition.protections import Protections, classes_in, examples_of
-from comity.node.coalition.rule_lines import REPLACING, Line
 from comity.node.coalition.table_terms import ENTRIES
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.deciding.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
-from comity.protocol.writing.identifiers import pattern_within
-from comity.protocol.writing.spelling import column_spelled
-from comity.protocol.writing.toml_document import Key, nearest
-from comity.protocol.writing.toml_values import quote
+from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, key_in_policy, keys_of_name
+from comity.protocol.serialization.identifiers import pattern_within
+from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.toml_document import Key, nearest
+from comity.protocol.serialization.toml_values import quote
 
 _NEAR: Final = 0.8
 """How alike a name and its misspelling are, by difflib's ratio."""

@@ -11,18 +11,23 @@ from difflib import SequenceMatcher
 from functools import cached_property
 
 from comity.attestation.policy.exports import lines_of
-from comity.node.client.export_signs import MadeTable, sign_of_leaving
+from comity.node.client.export_detection import MadeTable, sign_of_leaving
 from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.initial_policy import EXPORT_PREFIXES
 from comity.node.coalition.protections import DROPPED, classes_in
 from comity.node.coalition.warnings import FileWarning, warning, warning_at
-from comity.node.facts.export_entries import has_wildcard, is_internal_wildcard, is_retired
+from comity.node.derived_state.export_entries import has_wildcard, is_internal_wildcard, is_retired
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.deciding.column_classes import PERSONAL, folded, names_among, words_in
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, asset_spelled, assets_as_written, column_spelled
-from comity.protocol.writing.toml_values import quote
+from comity.protocol.decision_inputs.column_classes import PERSONAL, folded, names_among, words_in
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    asset_spelled,
+    assets_as_written,
+    column_spelled,
+)
+from comity.protocol.serialization.toml_values import quote
 
 _RENAME_SIMILARITY_MIN = 0.6
 """The similarity, by difflib's ratio, from which the last segments of two names suggest a rename."""

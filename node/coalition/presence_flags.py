@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, cast
 
-from comity.node.client.export_forms import ExportColumn
+from comity.node.client.export_schemas import ExportColumn
 from comity.node.client.flag_names import is_contact_name, is_flag_name
 from comity.node.coalition.column_proposals import ColumnProposal
-from comity.protocol.deciding.column_classes import names_among
+from comity.protocol.decision_inputs.column_classes import names_among
 
 
 def propose_flags(columns: Iterable[ExportColumn], policy: Mapping[str, Any]) -> dict[str, ColumnProposal]:

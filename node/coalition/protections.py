@@ -21,11 +21,18 @@ from comity.attestation.policy.satisfiability import Premises, certain_from, lik
 from comity.attestation.policy.vocabulary import Glob, PolicyNames, meets
 from comity.node.client.flag_names import is_flag_name
 from comity.node.client.problems import first_of
-from comity.node.messages.terms import obligation_form
+from comity.node.messages.coded_reasons import obligation_form
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Mode, Obligation
-from comity.protocol.deciding.column_classes import PERSONAL, PLAIN, WILDCARD, folded, key_in_policy, keys_of
-from comity.protocol.deciding.value_obligations import (
+from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
+    PLAIN,
+    WILDCARD,
+    folded,
+    key_in_policy,
+    keys_of,
+)
+from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
     PERIOD,
     REPLACEMENTS,
@@ -33,7 +40,7 @@ from comity.protocol.deciding.value_obligations import (
     for_columns,
     period_of,
 )
-from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
 
 DROPPED: Final = "dropped"
 """The class of the columns that a line `drop` names."""

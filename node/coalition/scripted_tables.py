@@ -9,9 +9,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.export_signs import MadeTable
-from comity.protocol.writing.identifiers import AssetId, has_form
-from comity.protocol.writing.spelling import asset_spelled
+from comity.node.client.export_detection import MadeTable
+from comity.protocol.serialization.identifiers import AssetId, has_form
+from comity.protocol.serialization.name_escaping import asset_spelled
 
 FOLDERS_MAX: Final = 500
 """Folders that are searched, the nearest first. Somebody may run the command in the root of a whole disk."""

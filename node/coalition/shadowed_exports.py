@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
-from comity.node.client.export_forms import OUTGOING
+from comity.node.client.export_schemas import OUTGOING
 from comity.node.coalition.warnings import FileWarning, warning_at
-from comity.node.facts.export_entries import EXCEPTION, is_export_entry
-from comity.protocol.writing.identifiers import pattern_matches, pattern_within, patterns_overlap
-from comity.protocol.writing.spelling import AssetName, assets_as_written
+from comity.node.derived_state.export_entries import EXCEPTION, is_export_entry
+from comity.protocol.serialization.identifiers import pattern_matches, pattern_within, patterns_overlap
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.coalition.governance_files import PolicySource

@@ -19,7 +19,7 @@ from comity.node.coalition.initial_policy import TAXONOMY_FILE, shared_files
 from comity.node.coalition.policy_edits import PolicyText
 from comity.protocol.bodies.governance import AssetRule, Export, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import assets_as_written, column_as_written
+from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
 
 
 def is_folder_name(coalition: str) -> bool:

@@ -19,12 +19,12 @@ import msgspec
 from msgspec.structs import replace
 
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.founding import epoch_of, is_by_ballot
+from comity.node.coalition.epoch_signing import epoch_of, is_by_ballot
 from comity.node.coalition.warnings import FileWarning, warning
-from comity.node.home.home import Home
-from comity.node.home.private_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 SIGNED_BYTES_MAX: Final = 1_048_576
 """Some five thousand epochs: a coalition that changes every day has one for more than ten years."""

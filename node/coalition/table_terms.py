@@ -20,8 +20,8 @@ from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.pooling.records import ANSWERS, POOLED
 from comity.protocol.pooling.terms import CUTOFFS_MAX, EDGES_MAX, Column, ColumnType, Terms
-from comity.protocol.writing.identifiers import pattern_within
-from comity.protocol.writing.toml_document import Key, TomlDocument, nearest
+from comity.protocol.serialization.identifiers import pattern_within
+from comity.protocol.serialization.toml_document import Key, TomlDocument, nearest
 
 ENTRIES: Final = (AssetRule(f"*/{ANSWERS}/**", "answers"), AssetRule(f"*/{POOLED}/**", "pooled"))
 _TYPES: Final = get_args(ColumnType)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from comity.attestation.policy.nesting_guard import LintProblem
-from comity.protocol.writing.toml_document import Key, TomlDocument
+from comity.protocol.serialization.toml_document import Key, TomlDocument
 
 FileWarning = dict[str, Any]
 """A warning in the form of `comity policy lint`: file, line, column, code, message and hint."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from comity.node.core.service import Service
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskStatementFrame, StatementFrame, decode_answer, encode_frame
 

@@ -11,11 +11,11 @@ from typing import Final
 
 import structlog
 
-from comity.attestation.machines.holdings import Admission, Holdings
+from comity.attestation.state_machines.record_set import Admission, Holdings
 from comity.protocol.errors import StoreError
 from comity.protocol.limits import FRAME_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord, decode_record, id_of
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.envelope import SignedRecord, decode_record, id_of
+from comity.protocol.serialization.kinds import kinds_with
 
 PORTION_RECORDS_MAX: Final = 16
 """Records that are admitted before waiting calls get a turn: some milliseconds, and one flush to the disk."""

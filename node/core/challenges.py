@@ -11,13 +11,13 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Challenge
-from comity.protocol.deciding.evidence import tpm_digest
+from comity.protocol.decision_inputs.evidence import tpm_digest
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskChallengeFrame, RecordsFrame, decode_answer
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 
 RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
 """The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""

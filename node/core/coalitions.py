@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Generic, Self, TypeVar
 
-from comity.attestation.judgement.case import CompiledPolicy
-from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
-from comity.attestation.machines.ticket_runs import RUNS_PER_TICKET_MAX
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy
+from comity.attestation.state_machines.record_set import SLOT_RIVALS_MAX, Admission, Holdings
+from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import HomeCoalition, Part
 from comity.node.client.problems import Refused
 from comity.node.clock import Clock
@@ -30,12 +30,12 @@ from comity.node.store.rows import launch_subject, slot_subject
 from comity.protocol.bodies.contradictions import Slot, slot_of
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.launch_tickets import TicketOfMember
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.launch_tickets import TicketOfMember
 from comity.protocol.exchange.frames import OfferFrame, encode_frame
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import AssetName
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def set_back(renewing: str) -> Refused:

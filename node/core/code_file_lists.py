@@ -8,10 +8,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from comity.node.client.forms import SourcesForm
+from comity.node.client.step_schemas import SourcesForm
 from comity.node.core.coalitions import BaseCore
-from comity.node.store.notes import FileList, KeptSource
-from comity.protocol.deciding.code_reviews import list_digest
+from comity.node.store.state_rows import FileList, KeptSource
+from comity.protocol.decision_inputs.code_reviews import list_digest
 
 Lists: TypeAlias = Mapping[str, Mapping[str, str] | None]
 """The lists of a source by their digests. None stands for a list that is in the store."""

@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.evaluation.reviews import is_statement
 from comity.node.core.coalitions import BaseCore
 from comity.protocol.bodies.execution import Intent, Observation
-from comity.protocol.deciding.code_reviews import CODE_REVIEW, assets_of
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW, assets_of
 from comity.protocol.limits import RELIED_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
 
 STATEMENTS_READ_MAX: Final = 20_000
 """Statements that are read to find the newest: those of a year, if CI signs 50 a day."""

@@ -9,7 +9,7 @@ from comity.node.store.queries import Store
 from comity.protocol.bodies.control_changes import Control, control_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 def write_control(

@@ -18,11 +18,11 @@ from typing import Any, Final
 import structlog
 
 from comity.attestation.authority.authoring import Author
-from comity.attestation.machines.accuser import accuse
-from comity.attestation.machines.acknowledger import acknowledge
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission, Holdings
-from comity.attestation.machines.nodes_in_force import certificates_in_force, is_rooted
-from comity.attestation.machines.requester import (
+from comity.attestation.state_machines.accuser import accuse
+from comity.attestation.state_machines.acknowledger import acknowledge
+from comity.attestation.state_machines.node_certificates import certificates_in_force, is_rooted
+from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX, Admission, Holdings
+from comity.attestation.state_machines.requester import (
     AskAgain,
     Effect,
     Event,
@@ -37,12 +37,19 @@ from comity.attestation.machines.requester import (
     VoterAbstained,
     WakeAt,
 )
-from comity.attestation.machines.tracked_intent import UNDECIDED, WAITING
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
-from comity.attestation.machines.voter import Effect as VoterEffect
+from comity.attestation.state_machines.tracked_intent import UNDECIDED, WAITING
+from comity.attestation.state_machines.voter import (
+    AskArrived,
+    Decline,
+    SendVote,
+    StoreRecords,
+    StoreVote,
+    Voter,
+)
+from comity.attestation.state_machines.voter import Effect as VoterEffect
 from comity.node.client.audit_mode_file import Observed
-from comity.node.client.forms import RefusalForm
-from comity.node.client.share_forms import Share
+from comity.node.client.share_schemas import Share
+from comity.node.client.step_schemas import RefusalForm
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_unharmed
 from comity.node.core.coalitions import BaseCore
@@ -74,8 +81,8 @@ from comity.node.store.rows import Head, launch_subject, slot_subject
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Actuation, Ask, Intent
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.relied_records import lineage_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.record_dependencies import lineage_of
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.frames import (
     AskKeysFrame,
@@ -89,10 +96,10 @@ from comity.protocol.exchange.frames import (
     decode_answer,
 )
 from comity.protocol.limits import RELIED_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.kinds import kinds_with
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 log = structlog.get_logger("comity.node")
 
@@ -118,7 +125,7 @@ class RecentChallenges:
 class CoreCallbacks:
     """The functions that a core calls for anything that needs the node directory or an access check.
 
-    Those parts of the node import the core, so the core cannot import them. `comity.node.opening` passes them in.
+    Those parts of the node import the core, so the core cannot import them. `comity.node.startup` passes them in.
 
     Attributes:
         read_audit_mode: returns the assets that are in audit mode. The setting can change at any time.
@@ -167,7 +174,7 @@ class CoalitionCore(BaseCore):
         """Changes with the shares, so that partners can poll for changes cheaply."""
         self.partner_shares = PartnerShares()
         self.traced_sources: dict[bytes, frozenset[tuple[str, str]]] = {}
-        """The cache of `facts/recipient_lists.py`: the partners' assets in each version's lineage."""
+        """The cache of `derived_state/recipient_lists.py`: the partners' assets in each version's lineage."""
         self.reported: set[bytes] = set()
         """If there are shares: the subjects of new approvals and reports. The node looks at their shared files next."""
         self.home: Path | None = None

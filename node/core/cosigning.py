@@ -15,15 +15,15 @@ import structlog
 from comity.attestation.logs.notes import cosign
 from comity.attestation.logs.origins import SignedCheckpoint, cosigner, is_in, signed_checkpoint
 from comity.attestation.logs.witness import continues, parse_request, two_histories, with_two_histories
-from comity.attestation.machines.nodes_in_force import certificates_in_force
+from comity.attestation.state_machines.node_certificates import certificates_in_force
 from comity.node.core.core import CoalitionCore
-from comity.node.store.notes import Cosigned
+from comity.node.store.state_rows import Cosigned
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.frames import CosignedFrame, CosignFrame
 from comity.protocol.limits import NOTES_MAX
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
 

@@ -1,6 +1,6 @@
 """Says which assets a coalition may decide on while the node cannot open it, and words `governance_missing`.
 
-`comity.node.coalition.covered_asset_notes` keeps it in a file. Spec: docs/spec/crossing.md section 1.
+`comity.node.coalition.asset_coverage` keeps it in a file. Spec: docs/spec/crossing.md section 1.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client.problems import Refused
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 
 EVERY_ASSET: Final = "*/**"
 OUT: Final = "governance_missing"

@@ -11,11 +11,11 @@ from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Intent
-from comity.protocol.deciding.replaced_values import OLDER_ROWS
-from comity.protocol.deciding.value_obligations import LISTS
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def state_of(core: BaseCore, intent: bytes) -> IntentState:

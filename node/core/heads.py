@@ -17,17 +17,17 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import TypeAlias
 
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import standing_version
-from comity.attestation.machines.releasing import back_to_copy
+from comity.attestation.state_machines.invalidation import standing_version
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.releases import back_to_copy
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.execution_modes import APART
-from comity.protocol.writing.identifiers import PRODUCTION
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, only
+from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Partitions: TypeAlias = str | Collection[str] | None
 """One partition, several, or all."""
@@ -78,7 +78,7 @@ def standing_heads(
     """The versions that count as the newest of the slots of an asset, by partition, for work in a realm.
 
     Versions that were rolled back do not count. A preview sees its own versions. For partitions that it has not made,
-    it sees the versions of production. Work in a less harmful way (`comity.protocol.deciding.execution_modes`) sees the
+    it sees the versions of production. Work in a less harmful way (`comity.protocol.decision_inputs.execution_modes`) sees the
     newer of both.
     """
     newest = {head.partition: head for head in own_heads(core, asset, partition, PRODUCTION)}

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client.column_forms import ColumnCopy
-from comity.node.client.forms import WayTried
+from comity.node.client.column_schemas import ColumnCopy
+from comity.node.client.step_schemas import WayTried
 from comity.protocol.bodies.contradictions import Slot
-from comity.protocol.writing.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
 TERMS_KEPT_MAX: Final = 16
 """Causes, and needs, that are kept for one way. That is more than people read."""

@@ -12,9 +12,9 @@ import msgspec
 import structlog
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.adverse import OUT_OF_DATE, says_out_of_date
-from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.invalidation import (
+from comity.attestation.evaluation.adverse import OUT_OF_DATE, says_out_of_date
+from comity.attestation.evaluation.passed_checks import ASSET_CHECK
+from comity.attestation.state_machines.invalidation import (
     FAILED,
     Soundness,
     mark,
@@ -30,9 +30,9 @@ from comity.node.core.heads import standing_heads
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Actuation, Observation, Verification
 from comity.protocol.bodies.outcome import Cause
-from comity.protocol.writing.body_decoding import B
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import VerifiedRecord, is_a, only
+from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord, is_a, only
 
 log = structlog.get_logger("comity.node")
 ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Any, Final
 
 from comity.node.core.core import CoalitionCore
-from comity.node.store.notes import Loss, Regained
+from comity.node.store.state_rows import Loss, Regained
 from comity.protocol.exchange.frames import Lost
 from comity.protocol.limits import MEMBERS_MAX, RELIED_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.kinds import KINDS
 
 LOST_RECORDS_MAX: Final = 64
 """Own records of one answer. To find the newest of all kinds, a node reads as many of each kind."""

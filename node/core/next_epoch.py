@@ -15,14 +15,14 @@ from typing import Final
 import structlog
 
 from comity.attestation.authority.authoring import Author
-from comity.attestation.machines.next_epoch import Draft, EpochDrafts
-from comity.attestation.machines.voter import Voter
+from comity.attestation.state_machines.next_epoch import Draft, EpochDrafts
+from comity.attestation.state_machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.outgoing import GovernanceChanged, Wake
-from comity.node.store.notes import BallotsRecalled
+from comity.node.store.state_rows import BallotsRecalled
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 log = structlog.get_logger("comity.node")
 

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from comity.node.store.rows import Head
 from comity.protocol.exchange.frames import AskFrame, encode_frame
 from comity.protocol.exchange.notices import SlotHead
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

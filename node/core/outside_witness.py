@@ -32,10 +32,10 @@ from comity.attestation.logs.witness import AddCheckpoint
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import Reply
 from comity.node.core.witnessing import ANSWER_S
-from comity.node.host.outgoing_http import Route, hang_up, route_to
+from comity.node.os_utils.outgoing_http import Route, hang_up, route_to
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NOTE_BYTES_MAX
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 TIMEOUT_S: Final = ANSWER_S - 2
 """The time for all requests of one turn. The node still takes a cosignature if only the monitoring prefix is slow."""

@@ -25,8 +25,8 @@ from comity.node.clock import DAY_S, HOUR_S, Clock
 from comity.node.core.control_records import controls, write_control
 from comity.node.core.identity import Identity
 from comity.node.store.log_tree import LogTree
-from comity.node.store.notes import KeptCheckpoint, LogRow, Witnessed
 from comity.node.store.queries import Store
+from comity.node.store.state_rows import KeptCheckpoint, LogRow, Witnessed
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.bodies.outcome import Parameter
 from comity.protocol.errors import DecodeError, StoreError

@@ -13,16 +13,16 @@ from dataclasses import dataclass, replace
 from typing import Final, cast
 
 from comity.attestation.authority.authoring import Author
-from comity.attestation.judgement.tally import Undecided, VoteRecord, countable, tally
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.tracked_intent import UNDECIDED, Standing, TrackedIntent, pause_after
+from comity.attestation.evaluation.tally import Undecided, VoteRecord, countable, tally
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.tracked_intent import UNDECIDED, Standing, TrackedIntent, pause_after
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import IntentRow
 from comity.protocol.bodies.execution import Ask, Intent, Permit, Refusal, Vote
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.bodies.outcome import Cause, Need, union
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
 UNDER_WAY_MAX: Final = 1_000_000
 """Undecided intents that a process resumes. The earlier process had all of them in memory, too."""

@@ -8,10 +8,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from comity.attestation.machines.records_for_ask import has_approval_set_aside
-from comity.attestation.machines.releasing import back_to_copy, copy_record_id, has_results, words_on_waiting
-from comity.attestation.machines.supporting_records import certificate_records
-from comity.attestation.machines.voter import AskArrived
+from comity.attestation.state_machines.releases import (
+    back_to_copy,
+    copy_record_id,
+    has_results,
+    words_on_waiting,
+)
+from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.vote_request_records import has_approval_set_aside
+from comity.attestation.state_machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, RequestWithRecords, are_slow_to_admit
 from comity.node.core.challenges import challenge_for
@@ -24,9 +29,9 @@ from comity.node.core.share_listing import shares_page
 from comity.node.core.voucher_state import offer_vouchers_lacking
 from comity.node.store.head_names import filed_as
 from comity.protocol.bodies.execution import Actuation, Ask
-from comity.protocol.deciding.code_reviews import CODE_REVIEW
-from comity.protocol.deciding.execution_modes import APART
-from comity.protocol.deciding.extracts import Statement
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
+from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.extracts import Statement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import (
     Answer,
@@ -56,9 +61,9 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import PRODUCTION, member_of
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import PRODUCTION, member_of
 
 AT_ONCE_MAX: Final = 256
 """Records of an ask that are admitted at once. If there are more, they are admitted a few at a time."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from comity.attestation.machines.nodes_in_force import (
+from comity.attestation.state_machines.node_certificates import (
     certificates_in_force,
     ended_certificates,
     former_certificates,
@@ -17,7 +17,7 @@ from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def ended_peers(core: CoalitionCore) -> dict[PeerName, int]:

@@ -15,8 +15,8 @@ from comity.node.core.coalitions import BaseCore
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 OF_MEMBER_MAX: Final = 200
 """Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""

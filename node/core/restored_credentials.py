@@ -4,7 +4,7 @@ A backup lacks the revocations and suspensions that were signed later. Partners 
 Only the organization's key could sign them again for the other coalitions, so the node applies them there by itself.
 It does not know what else is lost, so credentials of people and agents wait for the operator.
 
-`comity.node.facts.unconfirmed_restore` refuses the requests, and does the same for lists.
+`comity.node.derived_state.unconfirmed_restore` refuses the requests, and does the same for lists.
 
 Spec: docs/spec/crossing.md section 6.
 """
@@ -16,16 +16,16 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from comity.attestation.judgement.adverse import takes_back
-from comity.attestation.judgement.reporting_rights import credentials_above
-from comity.attestation.judgement.reviews import is_statement
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.supporting_records import chain_of
+from comity.attestation.evaluation.adverse import takes_back
+from comity.attestation.evaluation.reporting_rights import credentials_above
+from comity.attestation.evaluation.reviews import is_statement
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.supporting_records import chain_of
 from comity.node.core.coalitions import BaseCore
-from comity.node.store.notes import CarriedOver
+from comity.node.store.state_rows import CarriedOver
 from comity.protocol.bodies.governance import Credential, PublicKey, Revocation, Suspension
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""

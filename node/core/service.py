@@ -17,10 +17,11 @@ from weakref import WeakValueDictionary
 import structlog
 import trio
 
-from comity.attestation.machines.records_for_ask import votes_wait_s
+from comity.attestation.state_machines.vote_request_records import votes_wait_s
 from comity.gossip.transport import PeerName, Reason, RequestError, Transport
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
 from comity.node.core.lost_records import lost_intents, lost_since, lost_to_ask_for, note_regained
 from comity.node.core.outgoing import (
     GovernanceChanged,
@@ -33,9 +34,8 @@ from comity.node.core.outgoing import (
     Wake,
 )
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.node.core.worker_thread import LANE
-from comity.protocol.deciding.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.exchange.frames import (
     AnswerFrame,
@@ -49,8 +49,8 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX
-from comity.protocol.writing.identifiers import PRODUCTION, member_of
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import PRODUCTION, member_of
+from comity.protocol.serialization.toml_values import date_of
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from comity.attestation.machines.releasing import back_to_copy, copy_record_id, has_results
+from comity.attestation.state_machines.releases import back_to_copy, copy_record_id, has_results
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.exchange.frames import AskSharesFrame, ProblemFrame, SharedSlot, SharesFrame, ShareTerms
 from comity.protocol.limits import PARTITIONING_BYTES_MAX, SHARED_SLOTS_MAX
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 
 
 def shares_page(core: CoalitionCore, member: str, request: AskSharesFrame) -> SharesFrame | ProblemFrame:

@@ -10,7 +10,7 @@ import os
 from typing import Final
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 SECRET_BYTES_MAX: Final = 32
 _RSA_BITS, _EXPONENT = 2048, 65_537

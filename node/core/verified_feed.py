@@ -20,11 +20,11 @@ from itertools import takewhile
 from typing import Final
 
 from comity.attestation.authority.authoring import Author
-from comity.node.store.notes import VerifiedMark
 from comity.node.store.queries import Store
 from comity.node.store.rows import signature_bytes
+from comity.node.store.state_rows import VerifiedMark
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 MARK_EVERY: Final = 500
 """New records after which the mark moves. So a start verifies about as many records again, which takes a moment."""

@@ -6,12 +6,12 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from comity.attestation.judgement.reporting_rights import is_report
-from comity.attestation.machines.holdings import Holdings
+from comity.attestation.evaluation.reporting_rights import is_report
+from comity.attestation.state_machines.record_set import Holdings
 from comity.node.store.queries import Store
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.deciding.state import TAKING_BACK
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 LOOKS_PER_TURN_MAX: Final = 32
 """Versions that are looked at before the node does something else. Each takes at most a millisecond or two."""

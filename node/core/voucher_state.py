@@ -1,7 +1,7 @@
 """Offers vouchers to peers, remembers why one is missing, and finds owners that no longer agree to a crossing.
 
 It also finds the crossings that this node carries.
-`comity.node.carrying` collects the vouchers. Spec: docs/spec/recognition.md.
+`comity.node.voucher_collector` collects the vouchers. Spec: docs/spec/recognition.md.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from comity.attestation.judgement.recognition import Key, classes_behind, keys_in
-from comity.attestation.machines.held_vouchers import standing_vouchers, vouchers_for
-from comity.attestation.machines.releasing import has_left_for, lets_cross
+from comity.attestation.evaluation.recognition import Key, classes_behind, keys_in
+from comity.attestation.state_machines.releases import has_left_for, lets_cross
+from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.crossings import crossed_by
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
 from comity.protocol.bodies.governance import Recognition
 from comity.protocol.bodies.outcome import Cause, union
-from comity.protocol.deciding.vouchers import VOUCHER, ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.vouchers import VOUCHER, ToVouch, origin_of, stands_for
 from comity.protocol.limits import VOUCHER_S
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
 
 CARRIED: Final = b"versions that are made from a crossing with a voucher"
 """Finds them in the store. It is longer than any subject in a header, so a report does not take it for a change."""

@@ -16,7 +16,7 @@ import trio
 
 from comity.attestation.logs.origins import cosigner
 from comity.attestation.logs.witness import AddCheckpoint
-from comity.attestation.machines.nodes_in_force import certificates_in_force
+from comity.attestation.state_machines.node_certificates import certificates_in_force
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates, cosigned_notes, in_force
 from comity.node.core.own_log import SIGN_EVERY_S, Reply

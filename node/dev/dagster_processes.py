@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.node.client.export_signs import MadeTable
+from comity.node.client.export_detection import MadeTable
 from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
 from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import (
@@ -30,7 +30,7 @@ from comity.node.dev.processes import (
     start_process,
 )
 from comity.node.dev.project import Project
-from comity.node.home.private_files import write_file
+from comity.node.node_dir.private_files import write_file
 from comity.protocol.errors import ConfigError
 
 LOAD_S: Final = 300.0

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.home import SOCKET_BYTES_MAX, Home, SubPath
-from comity.node.home.private_files import translated
+from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX, Home, SubPath
+from comity.node.node_dir.private_files import translated
 from comity.protocol.errors import ConfigError
 
 REALM: Final = "preview/dev"

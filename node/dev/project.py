@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.home.private_files import read_toml
+from comity.node.node_dir.private_files import read_toml
 from comity.protocol.errors import ConfigError
 
 DEFINITIONS: Final = "definitions.py"

@@ -12,11 +12,11 @@ from typing import cast
 import msgspec
 
 from comity.attestation.authority.signing import key_id
-from comity.node.formats.facts import Json
+from comity.node.formats.lineage_data import Json
 from comity.protocol.bodies.governance import Epoch, PublicKey
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, Signature
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, Signature
 
 
 def envelope(payload_type: str, payload: bytes, signatures: Iterable[Signature]) -> Json:

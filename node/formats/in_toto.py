@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.signing import Signer
-from comity.node.client.plain_values import plain
+from comity.node.client.json_values import plain
 from comity.node.formats.dsse import envelope
-from comity.node.formats.facts import (
+from comity.node.formats.lineage_data import (
     URN,
     Json,
     Records,
@@ -27,8 +27,8 @@ from comity.node.messages.pooled import PADDED
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.envelope import Signature, pre_authentication_encoding
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.envelope import Signature, pre_authentication_encoding
+from comity.protocol.serialization.toml_values import date_of
 
 PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 

@@ -15,20 +15,20 @@ from functools import cached_property
 from typing import Final
 
 from comity import __version__
-from comity.attestation.judgement.claims import PermittedItem, permitted_items
-from comity.node.client.column_forms import SUPERSEDED
-from comity.node.client.forms import DatasetForm
+from comity.attestation.evaluation.claims import PermittedItem, permitted_items
+from comity.node.client.column_schemas import SUPERSEDED
+from comity.node.client.step_schemas import DatasetForm
 from comity.node.core.intent_state import decode_state
-from comity.node.formats.facts import URN, Json, Records, cause_json, governance
+from comity.node.formats.lineage_data import URN, Json, Records, cause_json, governance
 from comity.node.store.queries import Store
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
-from comity.protocol.deciding.extracts import source_of
+from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.errors import DecodeError
 from comity.protocol.pooling.records import EXTRACT_TYPE
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
-from comity.protocol.writing.spelling import AssetName
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.toml_values import date_of
 
 PRODUCER: Final = f"{URN}producer:{__version__}"
 FACET: Final = "comity_governance"

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from comity.node.formats.facts import (
+from comity.node.formats.lineage_data import (
     URN,
     Json,
     Records,
@@ -23,7 +23,7 @@ from comity.node.formats.facts import (
     versions_in,
 )
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 _PREFIXES: Final = {"comity": f"{URN}term:"} | {
     name: f"{URN}{name}:" for name in ("record", "work", "crossing", "member", "requester")

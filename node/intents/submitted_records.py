@@ -7,25 +7,25 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.attestation.machines.releasing import COPY_DECLINED, may_let_go
-from comity.node.client.look_forms import LOOKED
+from comity.attestation.state_machines.releases import COPY_DECLINED, may_let_go
 from comity.node.client.problems import Refused
+from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import governance_in
-from comity.node.facts.held_run_lookup import held_runs
-from comity.node.facts.held_run_signers import is_signed, why_refused
-from comity.node.facts.unconfirmed_restore import require_confirmed_author
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.held_run_lookup import held_runs
+from comity.node.derived_state.held_run_signers import is_signed, why_refused
+from comity.node.derived_state.unconfirmed_restore import require_confirmed_author
 from comity.node.intents.runs.held_run_updates import remember_ticket
 from comity.protocol.bodies.execution import Actuation, LaunchTicket
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.pooling.records import LET_GO, NO_REASON, is_answer
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.kinds import kinds_with
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import TakenRecord
+    from comity.node.client.governance_responses import TakenRecord
 
 
 def submit_record(core: CoalitionCore, data: bytes) -> TakenRecord:

@@ -18,10 +18,10 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from comity.node.host.outgoing_http import route_to
 from comity.node.launching.ticket_tags import TICKET_TAG, ticket_tags
+from comity.node.os_utils.outgoing_http import route_to
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.serialization.name_escaping import parts_of
 
 __all__ = [
     "ANSWER_BYTES_MAX",

@@ -19,10 +19,10 @@ from comity.node.clock import DAY_S
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.control_records import controls, placed_controls, write_control
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.audit_mode_records import AuditMode, audit_modes
-from comity.node.home.home import Home, read_governed_file
-from comity.node.home.private_files import write_file
-from comity.node.home.restore_note import read_restores
+from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
+from comity.node.node_dir.node_directory import Home, read_governed_file
+from comity.node.node_dir.private_files import write_file
+from comity.node.node_dir.restore_history import read_restores
 from comity.protocol.errors import ConfigError
 
 log = structlog.get_logger("comity.node")

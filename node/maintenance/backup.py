@@ -27,12 +27,12 @@ import msgspec
 
 from comity import __version__
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.fates import FILES, fate_of
-from comity.node.home.config import Config, read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
-from comity.node.home.sealing_secrets import files_for_backup, keep_backed_up
-from comity.node.signing.hand import now
+from comity.node.node_dir.config import Config, read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
+from comity.node.node_dir.sealing_secrets import files_for_backup, keep_backed_up
+from comity.node.retention_rules import FILES, fate_of
+from comity.node.signing.context import now
 from comity.node.store.snapshot import require_sound, snapshot
 from comity.protocol.errors import ConfigError
 

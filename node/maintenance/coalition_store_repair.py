@@ -17,24 +17,24 @@ from typing import Any, Final
 
 import structlog
 
-from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
+from comity.attestation.evaluation.passed_checks import ASSET_CHECK
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.invalidation import checks_of, pass_on
-from comity.node.facts.versions import verdicts_on, work_on
-from comity.node.intents.deciding import decisions, filing
-from comity.node.intents.work import actuations, starts
-from comity.node.intents.work.verifications import checked
-from comity.node.messages.terms import cause_form
+from comity.node.derived_state.versions import verdicts_on, work_on
+from comity.node.intents.deciding import decisions, intent_submission
+from comity.node.intents.execution import materializations, starts
+from comity.node.intents.execution.verifications import checked
+from comity.node.messages.coded_reasons import cause_form
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Observation, Start
-from comity.protocol.writing.body_decoding import B, DecodedRecord, decode_body
-from comity.protocol.writing.kinds import KIND_OF
-from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.verified import VerifiedRecord, only
+from comity.protocol.serialization.body_decoding import B, DecodedRecord, decode_body
+from comity.protocol.serialization.kinds import KIND_OF
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord, only
 
 log = structlog.get_logger("comity.node")
 
@@ -121,9 +121,9 @@ def _end_undecided(core: CoalitionCore) -> None:
         if any(row is None for *_, row in others):
             # A coalition that is not open may have the intent.
             if not core.coalitions.out:
-                filing.withdraw(core, intent)
-        elif any(filing.is_begun(other, i) for other, i, _ in others):
-            filing.withdraw(core, intent)
+                intent_submission.withdraw(core, intent)
+        elif any(intent_submission.is_begun(other, i) for other, i, _ in others):
+            intent_submission.withdraw(core, intent)
         elif all(row is not None and row.status in ("refused", "withdrawn") for *_, row in others):
             decisions.answer(core, intent)
 
@@ -169,7 +169,7 @@ def _repair_versions(source: _Share, other: _Share) -> None:
         versions = [version for version in missing if version.body.asset == asset]
         withheld = _withheld(source, asset)
         forms = [_form_of(v.body, other, _start_in(other, source, v.body)) for v in versions]
-        actuations.record_twins(
+        materializations.record_twins(
             other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
         )
         _log_twin(other.core, "actuation", asset)
@@ -227,7 +227,7 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         form = _form_of(record.body, other, _start_in(other, source, record.body))
         content = form.intent, form.start, form.asset, form.digest, form.size, form.media_type
         causes, has_passed = list(map(cause_form, verdict.body.checks)), verdict.header.outcome == "passed"
-        actuations.discard_twin(
+        materializations.discard_twin(
             other.core,
             DiscardForm(*content, causes, form.partition, form.rows, passed=has_passed),
             salted=form.salted,

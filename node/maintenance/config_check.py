@@ -11,21 +11,26 @@ from dataclasses import dataclass
 
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.founding import epoch_of
+from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.coalition.file_verification import verified
 from comity.node.coalition.memberships import taken_part_in, unreadable
-from comity.node.coalition.verifying import verified
-from comity.node.home.config import CONFIG_BYTES_MAX, Config, config_in
-from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
-from comity.node.home.keystore import load_key
-from comity.node.home.oidc_client import Provider, ProviderError
-from comity.node.home.private_files import read_toml
-from comity.node.home.secret_files import read_bearer_token, read_secret
-from comity.node.home.tokens import read_tokens
-from comity.node.home.worker_certificates import hosts_in, load_into, server_certificate, trusted_by_workers
+from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, config_in
+from comity.node.node_dir.keystore import load_key
+from comity.node.node_dir.node_directory import NODE_KEY, ROLES, TRANSPORT_KEY, Home
+from comity.node.node_dir.oidc_client import Provider, ProviderError
+from comity.node.node_dir.private_files import read_toml
+from comity.node.node_dir.secret_files import read_bearer_token, read_secret
+from comity.node.node_dir.tokens import read_tokens
+from comity.node.node_dir.worker_certificates import (
+    hosts_in,
+    load_into,
+    server_certificate,
+    trusted_by_workers,
+)
 from comity.node.signing.known_names import names_of_file
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.toml_document import TomlDocument, nearest
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.toml_document import TomlDocument, nearest
 
 
 @dataclass(frozen=True, slots=True)

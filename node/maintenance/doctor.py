@@ -15,14 +15,18 @@ from dataclasses import replace
 from typing import Final
 
 from comity.node.client.coalition_choice import HomeCoalition, label, present
-from comity.node.client.ending_forms import HealthProblem
+from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.clock import Clock
-from comity.node.coalition.ending_words import ENDING_CHECKS, ending_problem
-from comity.node.coalition.endings import token_endings
+from comity.node.coalition.expiring_items import token_endings
+from comity.node.coalition.expiry_messages import ENDING_CHECKS, ending_problem
 from comity.node.coalition.memberships import coalition_problems, home_coalitions
-from comity.node.home.home import Home
-from comity.node.home.let_end import let_end
-from comity.node.maintenance import doctor_home, doctor_machine, doctor_node, doctor_page, doctor_workers
+from comity.node.maintenance import (
+    doctor_machine,
+    doctor_node,
+    doctor_node_dir,
+    doctor_web_ui,
+    doctor_workers,
+)
 from comity.node.maintenance.doctor_findings import (
     CHECKS,
     Check,
@@ -35,6 +39,8 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.maintenance.restores import restore_findings
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
+from comity.node.node_dir.expiry_dismissals import let_end
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 
 _OF_ONE_OUT: Final = ("coalition", "membership", "certificate", "store")
@@ -86,7 +92,12 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
 def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     """The findings of a coalition that is out. The node has not opened its store, even if it runs."""
     examined = Examination(home, clock, {}, entered=True)
-    checks = (doctor_home.settings, doctor_home.keys, *doctor_home.CHECKS_OF_COALITION, doctor_machine.store)
+    checks = (
+        doctor_node_dir.settings,
+        doctor_node_dir.keys,
+        *doctor_node_dir.CHECKS_OF_COALITION,
+        doctor_machine.store,
+    )
     findings = [finding for check in checks for finding in check(examined)]
     reasons = [f for f in findings if f.check in _OF_ONE_OUT and f.verdict == "wrong"]
     text = (
@@ -98,7 +109,7 @@ def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
 
 def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     examined = Examination(home, clock, environment)
-    findings = [*doctor_home.home(examined)]
+    findings = [*doctor_node_dir.home(examined)]
     if not examined.entered:
         return [
             *findings,
@@ -110,15 +121,15 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
     checks: tuple[Check, ...] = (
         # The other checks depend on whether the node runs.
         doctor_node.answering,
-        *doctor_home.CHECKS_OF_FILES,
-        *doctor_home.CHECKS_OF_COALITION,
+        *doctor_node_dir.CHECKS_OF_FILES,
+        *doctor_node_dir.CHECKS_OF_COALITION,
         *doctor_machine.CHECKS,
         *doctor_workers.CHECKS,
         restore_findings,
-        doctor_page.page,
-        doctor_page.login,
+        doctor_web_ui.page,
+        doctor_web_ui.login,
         *doctor_node.CHECKS,
-        doctor_home.published,
+        doctor_node_dir.published,
     )
     findings += [finding for check in checks for finding in check(examined)]
     return sorted(_with_health(examined, findings), key=lambda finding: CHECKS.index(finding.check))

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal, TypeAlias
 from comity.attestation.authority.epochs import EpochState
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.home.config import Config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.bodies.governance import PublicKey
 
 Verdict: TypeAlias = Literal["ok", "warning", "wrong", "not tried"]

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.attestation.policy.engine import engine_problem
-from comity.node.client.ending_forms import FREE_BYTES_MIN, FREE_BYTES_WARN
-from comity.node.coalition.founding import epoch_of
-from comity.node.home.address import bind_problem, host_and_port
+from comity.node.client.expiry_schemas import FREE_BYTES_MIN, FREE_BYTES_WARN
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import word
+from comity.node.node_dir.address import bind_problem, host_and_port
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 CLOCKS_APART_S: Final = ASK_AHEAD_S
 """Seconds that an ask may lie ahead of a voter's clock. Voters decline asks that are further ahead."""

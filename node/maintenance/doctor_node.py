@@ -11,22 +11,22 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
-from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
+from comity.node.client.governance_schemas import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import first_of
 from comity.node.clock import HOUR_S
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.founding import epoch_of
-from comity.node.home.home import NODE_KEY
-from comity.node.host.process_lock import has_process
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.doctor_machine import is_set_back, newest_epoch
 from comity.node.messages.escaping import word
+from comity.node.node_dir.node_directory import NODE_KEY
+from comity.node.os_utils.process_lock import has_process
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
-from comity.protocol.writing.spelling import AssetName
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.toml_values import date_of
 
 TIMEOUT_S: Final = 10.0
 """A node that needs more seconds to report its state is too busy to be of use."""
@@ -275,7 +275,7 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         )
         yield warning("credentials", text, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
-    # (node/facts/automation_credentials.py).
+    # (node/derived_state/automation_credentials.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
     problems = examined.answers["status"].get("problems", ())

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.client.ending_forms import NOTICE_S
-from comity.node.home.address import host_and_port
-from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
-from comity.node.home.worker_tokens import list_tokens
+from comity.node.client.expiry_schemas import NOTICE_S
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
 from comity.node.maintenance.doctor_machine import port_problem
+from comity.node.node_dir.address import host_and_port
+from comity.node.node_dir.worker_certificates import hosts_in, names_of, server_certificate
+from comity.node.node_dir.worker_tokens import list_tokens
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 SHOWN_MAX: Final = 3
 PROCESSES: Final = Path("/proc")

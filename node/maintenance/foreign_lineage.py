@@ -11,15 +11,15 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
-from comity.node.home.signing_devices import KeyName
-from comity.node.signing.hand import Hand, now
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import Hand, now
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.bodies.execution import Actuation, Observation
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 
 CLAIM: Final = "foreign_lineage"
 

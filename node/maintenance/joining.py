@@ -7,18 +7,23 @@ from pathlib import Path
 
 from comity.attestation.bundles.roots import require_fingerprint
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
+from comity.node.coalition.asset_coverage import reach_of, write_note
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.covered_asset_notes import reach_of, write_note
-from comity.node.coalition.founding import completed, draft_unsigned
+from comity.node.coalition.epoch_signing import completed, draft_unsigned
+from comity.node.coalition.file_verification import (
+    newcomers_of,
+    require_joinable,
+    require_successor,
+    verified,
+)
 from comity.node.coalition.memberships import require_new_name
 from comity.node.coalition.next_epoch_drafts import card_with_new_key
-from comity.node.coalition.verifying import newcomers_of, require_joinable, require_successor, verified
-from comity.node.home.home import Home
-from comity.node.host.process_lock import has_process
-from comity.node.maintenance.home_coalition import keep_coalition
+from comity.node.maintenance.coalition_file_sync import keep_coalition
 from comity.node.messages.escaping import word
-from comity.node.signing.hand import Hand, now
+from comity.node.node_dir.node_directory import Home
+from comity.node.os_utils.process_lock import has_process
+from comity.node.signing.context import Hand, now
 from comity.protocol.errors import ConfigError, VerificationError
 
 

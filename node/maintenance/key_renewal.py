@@ -25,9 +25,10 @@ from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.node.client import NodeError, NodeNotRunningError
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.founding import certificate_for, certify, epoch_of, with_node
-from comity.node.home.home import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
-from comity.node.home.keystore import (
+from comity.node.coalition.epoch_signing import certificate_for, certify, epoch_of, with_node
+from comity.node.maintenance.coalition_file_sync import keep_coalition
+from comity.node.maintenance.disk_revert import note_set_back
+from comity.node.node_dir.keystore import (
     SEED_BYTES,
     companion,
     create_key,
@@ -36,18 +37,17 @@ from comity.node.home.keystore import (
     load_seed,
     write_companion,
 )
-from comity.node.home.private_files import write_file
-from comity.node.home.signing_devices import KeyName
-from comity.node.maintenance.disk_set_back import note_set_back
-from comity.node.maintenance.home_coalition import keep_coalition
+from comity.node.node_dir.node_directory import BALLOT_KEY, NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY, Home
+from comity.node.node_dir.private_files import write_file
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import PREFIX_MIN, Hand, now
 from comity.node.signing.counterparts import hands_of, known_records, revoked_by
 from comity.node.signing.credentials import revocation_of, sequence_number
-from comity.node.signing.hand import PREFIX_MIN, Hand, now
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.kinds import kinds_with
 
 ALL: Final = "all"
 """A word instead of an id: all records that a dropped key had signed."""

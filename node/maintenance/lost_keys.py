@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from comity.node.home.keystore import load_holder_key
-from comity.node.home.signing_devices import KeyName
 from comity.node.maintenance.key_renewal import held_credentials, signed_again
+from comity.node.node_dir.keystore import load_holder_key
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import Hand, credential_body, whole_subject
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revocation_of
-from comity.node.signing.hand import Hand, credential_body, whole_subject
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 @dataclass(frozen=True, slots=True)

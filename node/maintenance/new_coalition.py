@@ -1,7 +1,7 @@
 """Found a coalition whose homes are all made here: usually of one organization, whose rules are then its own.
 
 `comity init`, the local node of a developer and `comity dev` call `found_coalition`. Organizations on several machines
-each make their own home, and pass a draft on (`comity.node.coalition.founding`).
+each make their own home, and pass a draft on (`comity.node.coalition.epoch_signing`).
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from typing import Final
 
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.founding import CERTIFICATE_DAYS, draft_genesis, sign_draft
+from comity.node.coalition.epoch_signing import CERTIFICATE_DAYS, draft_genesis, sign_draft
+from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.verifying import require_joinable
-from comity.node.home.home import Home
-from comity.node.home.keystore import Passphrase
-from comity.node.home.signing_devices import KeyName
-from comity.node.maintenance.home_coalition import keep_coalition
-from comity.node.maintenance.new_home import NewHome, make_home
+from comity.node.maintenance.coalition_file_sync import keep_coalition
+from comity.node.maintenance.new_node_directory import NewHome, make_home
+from comity.node.node_dir.keystore import Passphrase
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import Hand, now, passphrase_from
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.hand import Hand, now, passphrase_from
-from comity.node.signing.publications import owner_policy_record
+from comity.node.signing.owner_records import owner_policy_record
 from comity.protocol.bodies.governance import Taxonomy
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 AUTOMATION: Final = "automation/dagster"
 

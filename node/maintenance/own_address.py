@@ -7,14 +7,14 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
-from comity.node.home.address import bind_problem, dial_addresses, is_local, listen_address
-from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
-from comity.node.home.home import Home
-from comity.node.home.private_files import read_toml, write_file
-from comity.node.host.process_lock import has_process
+from comity.node.node_dir.address import bind_problem, dial_addresses, is_local, listen_address
+from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_toml, write_file
+from comity.node.os_utils.process_lock import has_process
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import with_value
-from comity.protocol.writing.toml_values import literal
+from comity.protocol.serialization.toml_document import with_value
+from comity.protocol.serialization.toml_values import literal
 
 NONE: Final = "none"
 """The value of `--address` for a node that only dials out."""

@@ -24,21 +24,21 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from comity.attestation.machines.invalidation import VERSIONS_BACK_MAX
-from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, RELEASED_TO
-from comity.node.client.look_forms import LOOKED
+from comity.attestation.state_machines.invalidation import VERSIONS_BACK_MAX
+from comity.attestation.state_machines.releases import COPY_DECLINED, COPY_WAITS, RELEASED_TO
+from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.clock import SystemClock
 from comity.node.store.record_removal import PrunedStore
 from comity.node.store.rows import log_of
 from comity.protocol.bodies.control_changes import CONTROLS, number_in
 from comity.protocol.bodies.execution import Actuation, LaunchTicket, Observation
-from comity.protocol.deciding.code_reviews import OUTCOMES
-from comity.protocol.deciding.relied_records import closure
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES
+from comity.protocol.decision_inputs.record_dependencies import closure
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import DecodedRecord, decoded
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.body_decoding import DecodedRecord, decoded
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.kinds import kinds_with
 
 SOUND_KEPT: Final = 2
 """Versions of each slot that stay. If the standing version is rolled back later, the one before it takes its place."""

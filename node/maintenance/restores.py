@@ -14,11 +14,11 @@ import msgspec
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.supporting_records import chain_of
 from comity.attestation.policy.count_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.client.share_forms import Share
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.share_schemas import Share
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.memberships import Membership, memberships
 from comity.node.core.restored_credentials import (
@@ -28,22 +28,22 @@ from comity.node.core.restored_credentials import (
     taken_back_in,
     unconfirmed,
 )
-from comity.node.home.config import Config, read_config
-from comity.node.home.home import ORGANIZATION_KEY, Home
-from comity.node.home.restore_note import confirm_command, read_restores, undone_by, write_restores
-from comity.node.home.share_notes import read_shares
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
+from comity.node.node_dir.config import Config, read_config
+from comity.node.node_dir.node_directory import ORGANIZATION_KEY, Home
+from comity.node.node_dir.restore_history import confirm_command, read_restores, undone_by, write_restores
+from comity.node.node_dir.share_state import read_shares
+from comity.node.signing.context import now
 from comity.node.signing.credentials import sequence_number
-from comity.node.signing.hand import now
 from comity.node.store.history import history
 from comity.protocol.bodies.governance import Credential, Suspension
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.value_obligations import LISTS
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.value_obligations import LISTS
 from comity.protocol.errors import ComityError
-from comity.protocol.writing.spelling import AssetName, assets_as_written
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 _MEMORY_LOST: Final = (
     "The history of earlier responses to pooled queries has been lost. Run `comity offer` to see how to"

@@ -8,8 +8,8 @@ from importlib import resources
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.home import Home
-from comity.node.home.private_files import PUBLIC, write_file
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import PUBLIC, write_file
 
 UNIT: Final = "comity-node.service"
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from comity.attestation.machines.releasing import ReleaseNeeds
-from comity.node.client.governance_forms import EVERYBODY
-from comity.node.client.term_forms import TermForm
+from comity.attestation.state_machines.releases import ReleaseNeeds
+from comity.node.client.governance_schemas import EVERYBODY
+from comity.node.client.reason_schemas import TermForm
 from comity.node.messages.escaping import word
 from comity.node.messages.pooled import UNTIL_COLLECTED, asking_again
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.pooling.records import is_answer, is_for_questions
-from comity.protocol.writing.spelling import with_article
+from comity.protocol.serialization.name_escaping import with_article
 
 _UNTIL_COPIED: Final = (
     "this version is not shared with the partner through your node. If you publish it to a bucket or directory, the"

@@ -10,7 +10,7 @@ import json
 import re
 from typing import Any, Final, cast
 
-from comity.protocol.writing.spelling import asset_word, assets_as_written
+from comity.protocol.serialization.name_escaping import asset_word, assets_as_written
 
 _IGNORABLE: Final = (
     "\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.serialization.name_escaping import assets_as_written
 
 if TYPE_CHECKING:
-    from comity.attestation.judgement.recognition import VouchedOrigins
-    from comity.node.client.version_answers import VouchedData
+    from comity.attestation.evaluation.recognition import VouchedOrigins
+    from comity.node.client.version_responses import VouchedData
 
 
 def vouched_rows(vouchings: Iterable[VouchedOrigins]) -> list[VouchedData]:

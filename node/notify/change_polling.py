@@ -16,10 +16,10 @@ import trio
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import Service
-from comity.node.facts.held_run_lookup import held_runs
+from comity.node.derived_state.held_run_lookup import held_runs
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import kinds_with
 
 STREAMS_MAX: Final = 64
 """Streams of events at one time, of all sessions: each tab has one."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from comity.node.client.ending_forms import HealthProblem
-from comity.node.coalition.ending_words import ENDING_CHECKS
+from comity.node.client.expiry_schemas import HealthProblem
+from comity.node.coalition.expiry_messages import ENDING_CHECKS
 
 LASTING_S: Final = 120.0
 """A problem of connections or votes is reported after so many seconds. A restart causes some for a moment."""

@@ -11,15 +11,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.node.client.forms import ActuationAnswer, ActuationForm, DatasetForm, FailureAnswer, FailureForm
 from comity.node.client.problems import id_in_form
+from comity.node.client.step_schemas import (
+    ActuationAnswer,
+    ActuationForm,
+    DatasetForm,
+    FailureAnswer,
+    FailureForm,
+)
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
-from comity.node.store.notes import Dataset, Failure, Outbox
+from comity.node.store.state_rows import Dataset, Failure, Outbox
 from comity.protocol.bodies.execution import Actuation, Permit, Start
-from comity.protocol.writing.encoding import pack
-from comity.protocol.writing.verified import only
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.verified import only
 
 RECORDS_TOGETHER: Final = 32
 """Records after which the position is stored. After a crash, the events of so many records may be sent again."""

@@ -16,14 +16,14 @@ import structlog
 import trio
 
 from comity.node.core.service import Service
-from comity.node.formats.facts import Json
+from comity.node.formats.lineage_data import Json
 from comity.node.formats.openlineage import RunEvents
 from comity.node.notify import lineage_outbox as outbox
 from comity.node.notify.webhook import PAUSE_S_MAX, PAUSE_S_MIN, Endpoint
-from comity.node.store.notes import Failure
+from comity.node.store.state_rows import Failure
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.errors import StoreError
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 LOOK_EVERY_S: Final = 1.0
 """Time between two looks at an empty outbox."""

@@ -16,12 +16,12 @@ from urllib.parse import quote
 
 import trio
 
-from comity.node.client.ending_forms import HealthProblem
+from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
-from comity.node.facts.intent_status import is_open, standing_of
-from comity.node.home.config import Config
+from comity.node.derived_state.intent_status import is_open, standing_of
+from comity.node.node_dir.config import Config
 from comity.node.notify.change_polling import Watch
 from comity.node.notify.health_changes import HealthChanges
 from comity.node.notify.webhook import Webhook

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from comity import __version__
-from comity.node.host.outgoing_http import Route, hang_up, route_to
+from comity.node.os_utils.outgoing_http import Route, hang_up, route_to
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256

@@ -9,27 +9,27 @@ from pathlib import Path
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.pooling import OfferRecord, is_withdrawn, offers_of, tables_in_force
+from comity.attestation.state_machines.pooling import OfferRecord, is_withdrawn, offers_of, tables_in_force
 from comity.node.agents.tables import Table, newest_table, require_usable
-from comity.node.client.forms import StepForm
-from comity.node.client.pool_forms import OfferForm
+from comity.node.client.pool_schemas import OfferForm
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.runner_pipe import OfferedData
+from comity.node.client.step_schemas import StepForm
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id, governance_in, governs
-from comity.node.facts.automation_credentials import automation_of
-from comity.node.home import data_keys, pool_files
-from comity.node.home.home import Home
+from comity.node.derived_state.assets import asset_id, governance_in, governs
+from comity.node.derived_state.automation_credentials import automation_of
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.validation_errors import misfit
+from comity.node.node_dir import data_keys, pool_files
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.pooling.records import Offer, terms_digest
 from comity.protocol.pooling.terms import Terms
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, PRODUCTION, member_of, sha256
 
 
 def refused(message: str, hint: str = "") -> Refused:

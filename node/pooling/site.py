@@ -16,19 +16,19 @@ import msgspec
 import structlog
 import trio
 
-from comity.attestation.machines.pooling import OfferRecord, QuestionRecord, tables_in_force, why_ended
+from comity.attestation.state_machines.pooling import OfferRecord, QuestionRecord, tables_in_force, why_ended
 from comity.node.agents.runners import POOL, Runners
-from comity.node.client.pool_forms import OfferChange, OfferForm, OwnOffer
+from comity.node.client.pool_schemas import OfferChange, OfferForm, OwnOffer
 from comity.node.client.problems import Refused
 from comity.node.client.runner_pipe import CheckOffer, Done, MakeAnswer, Remember
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.facts.questions import own_asset, own_versions, why_not_taken
-from comity.node.facts.results import VersionRecord
-from comity.node.home import pool_files
-from comity.node.pooling import answers, offers, showing
-from comity.node.pooling.answers import Standing
-from comity.node.pooling.showing import failure_of
+from comity.node.derived_state.pooled_queries import own_asset, own_versions, why_not_taken
+from comity.node.derived_state.results import VersionRecord
+from comity.node.node_dir import pool_files
+from comity.node.pooling import listings, offers, site_responses
+from comity.node.pooling.listings import failure_of
+from comity.node.pooling.site_responses import Standing
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import AnswerFrame, AskAnswerFrame
 from comity.protocol.pooling.records import ANSWERS, QUESTION_S_MAX, Question
@@ -94,7 +94,7 @@ class Site:
                 raise
             offer = await service.call(offers.publish, core, self.home, form, body)
         self._stamps[offer.id] = data.stamp
-        return await service.call(showing.own_offer, core, self.home, offer, done)
+        return await service.call(listings.own_offer, core, self.home, offer, done)
 
     async def change(self, service: Service, form: OfferChange) -> OwnOffer:
         """Withdraw an offer, or accept the loss of its memory. Raises: Refused: `offer_refused`."""
@@ -107,7 +107,7 @@ class Site:
         if form.change == "withdraw":
             await service.call(offers.withdraw, core, form.table)
             self._runners.end(POOL)
-            return await service.call(showing.own_offer, core, self.home, offer, Done())
+            return await service.call(listings.own_offer, core, self.home, offer, Done())
         async with self._turn:
             done = await self.check(service, offer)
             if not done.lacks_memory:
@@ -126,7 +126,7 @@ class Site:
                 done = await self._runners.do(
                     POOL, CheckOffer(data, body.least_group, new_memory=True, new_cut=own_form.cut)
                 )
-                recalls = await service.call(answers.recalls, core, self.home, body.memory)
+                recalls = await service.call(site_responses.recalls, core, self.home, body.memory)
                 for recall in recalls:
                     if failure := failure_of(await self._runners.do(POOL, recall)):
                         raise offers.refused(f"The response history could not be reset: {failure}")
@@ -134,7 +134,7 @@ class Site:
                 with trio.CancelScope(shield=True):
                     await trio.Path(data.memory).unlink(missing_ok=True)
                 raise
-        return await service.call(showing.own_offer, core, self.home, offer, done)
+        return await service.call(listings.own_offer, core, self.home, offer, done)
 
     async def check(self, service: Service, offer: OfferRecord) -> Done:
         """Compare the offered table, as it is now, with the terms."""
@@ -157,7 +157,7 @@ class Site:
             return AnswerFrame("declined", "the site has no record of this query from your organization")
         try:
             if request.again:
-                standing = await service.call(answers.standing_of, core, self.home, question)
+                standing = await service.call(site_responses.standing_of, core, self.home, question)
                 is_remembered = standing.state == "left"
             else:
                 if (worked := await self._await_work(service, question, request.pooled)) is None:
@@ -165,7 +165,9 @@ class Site:
                 standing, is_remembered = worked, worked.state in ("ready", "left")
             if standing.made is None or not is_remembered:
                 return standing.refusal()
-            return await service.call(answers.hand_over_answer, core, self.home, question, standing.made)
+            return await service.call(
+                site_responses.hand_over_answer, core, self.home, question, standing.made
+            )
         except Refused:
             return AnswerFrame("waits")
 
@@ -219,7 +221,7 @@ class Site:
         core, conflicts, tries = service.core, False, 0
         while True:
             move = await service.call(
-                answers.next_move, core, self.home, question, pooled, conflicts=conflicts
+                site_responses.next_move, core, self.home, question, pooled, conflicts=conflicts
             )
             if isinstance(move, Standing):
                 if move.made is None or move.state != "ready":
@@ -229,7 +231,7 @@ class Site:
                 conflicts = True
                 continue
             if tries == TRIES_MAX:
-                standing = await service.call(answers.standing_of, core, self.home, question)
+                standing = await service.call(site_responses.standing_of, core, self.home, question)
                 return Standing("waits", standing.reason or "the table keeps changing")
             if (failure := await self._make(service, question, move)) is not None:
                 return failure
@@ -290,7 +292,7 @@ class Site:
     async def _look_at_data(self, service: Service) -> None:
         """Warn if a new version of an offered table does not fit. Delete the figures that a withdrawal has reached."""
         core = service.core
-        await service.call(answers.delete_out_of_date, core, self.home)
+        await service.call(site_responses.delete_out_of_date, core, self.home)
         for offer in await service.call(offers.standing_offers, core):
             stamp = ""
             with suppress(Refused, KeyError):

@@ -18,20 +18,20 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import widened
 from comity.node.client import NotFoundError
-from comity.node.client.agent_forms import AgentCredential
-from comity.node.client.governance_answers import RevocationEntry
+from comity.node.client.agent_schemas import AgentCredential
+from comity.node.client.governance_responses import RevocationEntry
 from comity.node.clock import DAY_S
-from comity.node.home.keystore import author_from_key
-from comity.node.home.signing_devices import KeyName
+from comity.node.node_dir.keystore import author_from_key
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import BEFORE_S, Hand, credential_body, now
 from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
-from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now
 from comity.node.signing.known_names import known_names
 from comity.protocol.bodies.governance import Credential, Suspension
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import member_of, pattern_within
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import member_of, pattern_within
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 USABLE: Final = ("in force", "replaced", "not yet")
 

@@ -19,15 +19,15 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.client import SourcesForm
-from comity.node.client.code_forms import CodeForm, CodeLook
+from comity.node.client.code_schemas import CodeForm, CodeLook
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.clock import DAY_S
-from comity.node.signing.asking import shown_intent, withdrawal
+from comity.node.signing.approvals_and_tickets import shown_intent, withdrawal
+from comity.node.signing.context import Hand, body_of, credential_body, is_id, is_prefix, now, whole_subject
 from comity.node.signing.counterparts import credentials_for_run, hands_of, holder_under
-from comity.node.signing.hand import Hand, body_of, credential_body, is_id, is_prefix, now, whole_subject
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.deciding.code_reviews import (
+from comity.protocol.decision_inputs.code_reviews import (
     AUTHORS_MAX,
     OUTCOMES,
     REVIEWED,
@@ -35,15 +35,20 @@ from comity.protocol.deciding.code_reviews import (
     parameters_of,
     sql_source,
 )
-from comity.protocol.deciding.extracts import ORCHESTRATOR, Statement
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SUBJECTS_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import AssetName, asset_spelled, assets_as_written, whole_pattern
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    asset_spelled,
+    assets_as_written,
+    whole_pattern,
+)
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import IntentDetails
+    from comity.node.client.responses import IntentDetails
     from comity.steps.evidence.sources_for_review import CheckoutSource
 
 PATTERNS_MAX: Final = 16

@@ -10,12 +10,12 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.coalition.memberships import coalition_problems, taken_part_in
-from comity.node.signing.hand import Hand, credential_body, now
+from comity.node.signing.context import Hand, credential_body, now
 from comity.node.store.snapshot import records_of_kind
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 def hands_of(hand: Hand) -> list[Hand]:

@@ -21,22 +21,22 @@ from comity.attestation.authority.credentials import widened
 from comity.attestation.authority.signing import key_id
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S, HOUR_S
-from comity.node.coalition.founding import certificate_for
-from comity.node.home.home import NODE_KEY
-from comity.node.home.keystore import companion, load_holder_key
-from comity.node.home.signing_devices import KeyName
+from comity.node.coalition.epoch_signing import certificate_for
 from comity.node.messages.validation_errors import misfit
-from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now, whole_subject
+from comity.node.node_dir.keystore import companion, load_holder_key
+from comity.node.node_dir.node_directory import NODE_KEY
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.signing.context import BEFORE_S, Hand, credential_body, now, whole_subject
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
-from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import PRODUCTION, Code, has_form, pattern_within
-from comity.protocol.writing.spelling import whole_pattern, with_article
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import PRODUCTION, Code, has_form, pattern_within
+from comity.protocol.serialization.name_escaping import whole_pattern, with_article
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import RevocationEntry
+    from comity.node.client.governance_responses import RevocationEntry
 
 DAYS: Final = 90
 """The usual life of a credential."""

@@ -18,15 +18,15 @@ from comity.node.client import NodeError
 from comity.node.client.problems import first_of
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.signing.context import Hand
 from comity.node.signing.counterparts import hands_of
-from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Member
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, has_member
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, has_member
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import Coalition
+    from comity.node.client.governance_responses import Coalition
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,17 +12,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.attestation.machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client import NodeError
-from comity.node.client.forms import WithdrawalForm
-from comity.node.home.signing_devices import KeyName
-from comity.node.home.worker_tokens import list_tokens, revoke
+from comity.node.client.step_schemas import WithdrawalForm
+from comity.node.node_dir.signing_devices import KeyName
+from comity.node.node_dir.worker_tokens import list_tokens, revoke
+from comity.node.signing.context import Hand
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import sign_revocation
-from comity.node.signing.hand import Hand
-from comity.protocol.deciding.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import Realm, has_form
+from comity.protocol.serialization.identifiers import Realm, has_form
 
 APART_FOLDER: Final = ".apart"
 """The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""

@@ -12,17 +12,17 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.clock import DAY_S
-from comity.node.coalition.founding import epoch_of
-from comity.node.home.private_files import read_file
+from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.node_dir.private_files import read_file
+from comity.node.signing.context import BEFORE_S, Hand, now
 from comity.node.signing.credentials import sequence_number
-from comity.node.signing.hand import BEFORE_S, Hand, now
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
-from comity.protocol.deciding.editions import engine_for
-from comity.protocol.deciding.evidence import Hardware
+from comity.protocol.decision_inputs.editions import engine_for
+from comity.protocol.decision_inputs.evidence import Hardware
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ENDORSEMENT_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import Digest
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import Digest
 
 
 def publisher_warnings(hand: Hand, member: str, kind: str | None = None) -> list[str]:

@@ -11,14 +11,14 @@ from typing import Final
 import msgspec
 
 from comity.node.client import StepForm
-from comity.node.client.forms import InputForm, OutputForm
-from comity.node.home.private_files import read_file
-from comity.node.signing.hand import body_of, decoded
+from comity.node.client.step_schemas import InputForm, OutputForm
+from comity.node.node_dir.private_files import read_file
+from comity.node.signing.context import body_of, decoded
 from comity.protocol.bodies.execution import LaunchTicket
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.spelling import AssetSlot, asset_and_partition
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.name_escaping import AssetSlot, asset_and_partition
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""

@@ -16,7 +16,7 @@ import msgspec
 
 from comity.node.sql_tracing.dbt_forecast import forecast, transitive_sources
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.serialization.name_escaping import asset_spelled
 
 _TABLES: Final = ("model", "seed", "snapshot", "source")
 _BUILT_ANEW: Final = ("table", "view", "seed", "ephemeral", "external")

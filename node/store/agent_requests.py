@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.protocol.deciding.extracts import Statement
+from comity.protocol.decision_inputs.extracts import Statement
 from comity.protocol.errors import StoreError
 
 UNCOUNTED_MAX: Final = 10_000

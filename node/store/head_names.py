@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.store.rows import Head
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 PREVIEWS: Final = "preview"
 """The name for all previews together. No realm has this name, because names of previews continue with a slash."""

@@ -18,12 +18,12 @@ import msgspec
 
 from comity.node.store.rows import PRUNED, Row, record_of
 from comity.node.store.snapshot import reading
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
-from comity.protocol.writing.identifiers import Timestamp, has_form, sha256
-from comity.protocol.writing.kinds import KINDS, Kind
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, BodyReference, SignedRecord, record_id
+from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
+from comity.protocol.serialization.kinds import KINDS, Kind
+from comity.protocol.serialization.toml_values import date_of
 
 PAGE: Final = 200
 """Records of one read. An intent may have a megabyte."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.logs.tree import GrowingTree, left_size, node_hash
-from comity.node.store.notes import Subtree
 from comity.node.store.queries import Store
+from comity.node.store.state_rows import Subtree
 
 HASHED_AGAIN_MAX: Final = 63
 """Leaves of a subtree that is hashed each time. The stored roots above it take less than 2 bytes for each record."""

@@ -11,10 +11,10 @@ from comity.node.store.log_tree import HASHED_AGAIN_MAX
 from comity.node.store.scan import Scan
 from comity.node.store.sql_statements import LEAVES
 from comity.protocol.bodies.control_changes import CONTROLS
-from comity.protocol.deciding.state import TAKING_BACK
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
 from comity.protocol.limits import INT_MAX, LATE_S
-from comity.protocol.writing.identifiers import DIGEST_BYTES
-from comity.protocol.writing.kinds import KINDS, kinds_with
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.kinds import KINDS, kinds_with
 
 _OF_KIND: Final = "INSERT OR IGNORE INTO chosen SELECT row FROM records WHERE kind = ? AND at >= ? AND at < ?"
 _ABOUT: Final = (

@@ -17,9 +17,8 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import asdict
 
 from comity.node.store import sql_statements
-from comity.node.store.by_asset import FILED_KINDS, rows_of
+from comity.node.store.asset_index import FILED_KINDS, rows_of
 from comity.node.store.database import Database
-from comity.node.store.notes import TableRow
 from comity.node.store.rows import (
     DAY_S,
     OBSERVATIONS_MAX,
@@ -50,9 +49,10 @@ from comity.node.store.rows import (
     withheld_of,
 )
 from comity.node.store.sql_statements import narrowed
-from comity.protocol.writing.encoding import pack
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.kinds import KINDS, Log
+from comity.node.store.state_rows import TableRow
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.kinds import KINDS, Log
 
 RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64

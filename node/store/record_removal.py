@@ -15,13 +15,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, Self
 
-from comity.node.fates import TABLES
+from comity.node.retention_rules import TABLES
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.queries import Store
 from comity.node.store.rows import PRUNED, Row, record_of
 from comity.node.store.sql_statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 REMOVED_TOGETHER: Final = 2_000
 """Records of one transaction: a few megabytes."""

@@ -10,11 +10,11 @@ import msgspec
 
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
 from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
-from comity.protocol.writing.encoding import Form, decode_plain, decode_value, encode, pack
-from comity.protocol.writing.envelope import Header, Signature, SignedRecord, assemble
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.kinds import Log
-from comity.protocol.writing.spelling import with_article
+from comity.protocol.serialization.encoding import Form, decode_plain, decode_value, encode, pack
+from comity.protocol.serialization.envelope import Header, Signature, SignedRecord, assemble
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import Log
+from comity.protocol.serialization.name_escaping import with_article
 
 INCARNATION_BYTES: Final = 16
 """Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from comity.node.store.history import Heading, History, Stored, heading_of
 from comity.protocol.limits import INT_MAX, LATE_S
-from comity.protocol.writing.identifiers import DIGEST_BYTES, sha256
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, sha256
+from comity.protocol.serialization.kinds import KINDS
 
 _PAGE: Final = 1_000
 """Headers of one read. No read stays open for long, so the node's housekeeping does not wait."""

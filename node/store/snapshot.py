@@ -15,7 +15,7 @@ from comity.node.store.rows import record_of
 from comity.node.store.sql_statements import OF_KIND, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.errors import StoreError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 _NOT_OPENED = "snapshot closed"
 """The fact `opened` in a snapshot. It matches no file, so a program that opens the snapshot knows that it is a copy."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Final
 
-from comity.node.store.notes import TableRow
+from comity.node.store.state_rows import TableRow
 
 FACT: Final = "SELECT value FROM facts WHERE name = :name"
 

@@ -11,17 +11,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from comity.node.store import notes, sql_statements
-from comity.node.store.by_asset import InputRow, rows_of
+from comity.node.store import sql_statements, state_rows
+from comity.node.store.asset_index import InputRow, rows_of
 from comity.node.store.head_names import names_raised
 from comity.node.store.rows import INCARNATION_BYTES, FiledRecord, Head, columns_of, record_of
 from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, WITH_LOG, definitions
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import StoreError
-from comity.protocol.writing.body_decoding import decoded
-from comity.protocol.writing.encoding import pack
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
-from comity.protocol.writing.kinds import kinds_with
+from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.kinds import kinds_with
 
 TELL_EVERY_S: Final = 5.0
 CACHE_KIB: Final = 65_536
@@ -162,30 +162,31 @@ def _move_notes(connection: sqlite3.Connection) -> None:
 
 def _notes_in(
     connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
-) -> list[notes.TableRow]:
+) -> list[state_rows.TableRow]:
     """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
     match name.split(" ", 4):
         case ["verified"]:
-            return [notes.VerifiedMark(coalition, position, value)]
+            return [state_rows.VerifiedMark(coalition, position, value)]
         case ["lost", "records"]:
-            return [notes.Loss(coalition, value, position)]
+            return [state_rows.Loss(coalition, value, position)]
         case [peer, "lost", "records"]:
             incarnation, record = value[:INCARNATION_BYTES], value[INCARNATION_BYTES:]
-            return [notes.Regained(coalition, peer, incarnation, position, record)]
+            return [state_rows.Regained(coalition, peer, incarnation, position, record)]
         case ["ballots"]:
-            return [notes.BallotsRecalled(coalition, position)]
+            return [state_rows.BallotsRecalled(coalition, position)]
         case ["taken", "back", "elsewhere"]:
             states = msgspec.json.decode(value, type=dict[str, str])
             return [
-                notes.CarriedOver(bytes.fromhex(credential), state) for credential, state in states.items()
+                state_rows.CarriedOver(bytes.fromhex(credential), state)
+                for credential, state in states.items()
             ]
         case ["openlineage", "place", realm, asset, partition]:
             place = msgspec.json.decode(value, type=dict[str, str])
-            return [notes.Dataset(realm, asset, partition, place["namespace"], place["name"])]
+            return [state_rows.Dataset(realm, asset, partition, place["namespace"], place["name"])]
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
             return [
-                notes.Outbox(
+                state_rows.Outbox(
                     coalition, sent["records"], sent["failures"], _failure_count(connection, coalition)
                 )
             ]
@@ -196,7 +197,9 @@ def _notes_in(
             )
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
             return [
-                notes.Failure(coalition, number, step.after, step.at, pack(step.starts), pack(step.codes))
+                state_rows.Failure(
+                    coalition, number, step.after, step.at, pack(step.starts), pack(step.codes)
+                )
             ]
         case _:
             return []

@@ -22,8 +22,8 @@ from typing import Any, Final, TextIO, cast
 
 import structlog
 
-from comity.node.home.config import LogFormat, LogLevel
 from comity.node.messages.escaping import json_line, named, visible
+from comity.node.node_dir.config import LogFormat, LogLevel
 
 TEXT_MAX: Final = 500
 """Characters of one value. An error may quote what somebody sent."""

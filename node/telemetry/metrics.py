@@ -13,7 +13,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
 from comity import __version__
-from comity.node.telemetry.metrics_catalogue import METRICS
+from comity.node.telemetry.metrics_catalog import METRICS
 
 LABEL_VALUES_MAX: Final = 64
 """Values of one label. Every one is a word of this version. Further values are counted as `other`."""

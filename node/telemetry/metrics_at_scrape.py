@@ -13,13 +13,13 @@ from typing import Final
 import trio
 from prometheus_client import generate_latest
 
-from comity.attestation.machines.tracked_intent import UNDECIDED, TrackedIntent
-from comity.node.client.answers import LogStatus
-from comity.node.coalition.endings import credential_ends
+from comity.attestation.state_machines.tracked_intent import UNDECIDED, TrackedIntent
+from comity.node.client.responses import LogStatus
+from comity.node.coalition.expiring_items import credential_ends
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import Service
-from comity.node.facts.held_run_lookup import held_runs
+from comity.node.derived_state.held_run_lookup import held_runs
 from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.health import CHECKS, health

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from comity.attestation.machines.supporting_records import chain_of
-from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails, AgentSummary
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.agent_schemas import AgentCall, AgentCredential, AgentDetails, AgentSummary
+from comity.node.client.list_filters import Selection
 from comity.node.client.problems import Refused, first_of
-from comity.node.client.selections import Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.agents import (
+from comity.node.derived_state.agents import (
     read_and_write_patterns,
     requests_of,
     start_of_day,

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, get_args
 
-from comity.attestation.judgement.case import Governance
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.answers import IntentStanding
-from comity.node.client.selections import Listed, Selection
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.node.client.list_filters import Listed, Selection
+from comity.node.client.responses import IntentStanding
 from comity.node.core.core import CoalitionCore
-from comity.node.facts import revocations as taken_back
-from comity.node.facts.approvers import approvals_of, credential_of
-from comity.node.facts.intent_status import (
+from comity.node.derived_state import revocations as taken_back
+from comity.node.derived_state.approvers import approvals_of, credential_of
+from comity.node.derived_state.intent_status import (
     SEEN,
     data_classes_of,
     governance_at,
@@ -29,14 +29,14 @@ from comity.node.views.intents_and_decisions import decision_row, intent_row, ou
 from comity.node.views.paging import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
 from comity.protocol.bodies.execution import Actuation, Intent, Permit, Refusal
-from comity.protocol.writing.body_decoding import decode_body, decoded
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import pattern_within, sha256
-from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_decision
+from comity.protocol.serialization.body_decoding import decode_body, decoded
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import pattern_within, sha256
+from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_decision
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import IntentSummary
-    from comity.node.client.version_answers import Lineage
+    from comity.node.client.responses import IntentSummary
+    from comity.node.client.version_responses import Lineage
 
 _OUTCOMES: Final = ("execute", "restrict", "refuse")
 _STATES: Final = ("in force", "not yet", "expired", "revoked", "suspended")

@@ -7,17 +7,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain
-from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.inherited_classes import EVERY, classes_given, plain_keys, unpacked
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import EVERY, classes_given, plain_keys, unpacked
 from comity.node.client.audit_mode_file import EVERYTHING
 from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.problems import Refused, format_clause
-from comity.node.coalition.unclassed_columns import classes_end, names_classed, unclassed_columns
+from comity.node.coalition.unclassified_columns import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.approvers import classes_held
-from comity.node.facts.assets import named_here
-from comity.node.facts.audit_mode_outcomes import (
+from comity.node.derived_state.approvers import classes_held
+from comity.node.derived_state.assets import named_here
+from comity.node.derived_state.audit_mode_outcomes import (
     ALIVE,
     GAP,
     UNGOVERNED,
@@ -26,21 +26,21 @@ from comity.node.facts.audit_mode_outcomes import (
     seen_in,
     state_foreseen,
 )
-from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.code_reviews import chain_now
-from comity.node.messages.catalogue import page_for
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.derived_state.code_reviews import chain_now
+from comity.node.messages.catalog import page_for
 from comity.node.messages.escaping import word
+from comity.node.messages.reason_text import with_columns
 from comity.node.messages.remedies import completed
-from comity.node.messages.sentences import with_columns
 from comity.node.store.rows import Observation
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.column_classes import keys_of
+from comity.protocol.decision_inputs.column_classes import keys_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import column_spelled, whole_pattern
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import column_spelled, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
+    from comity.node.client.governance_responses import LeftOpen, ObservationEntry, ObservationReport
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""

@@ -10,14 +10,14 @@ from functools import cache, partial
 from typing import Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain
-from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
-from comity.node.client.forms import TermForm
+from comity.node.client.code_schemas import CodeForm, CodeLook, CodeStatement
 from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.code_file_lists import files_in, keep_sources, lists_given, lists_kept
 from comity.node.core.code_statements import statements_for
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id, governance_in
-from comity.node.facts.code_reviews import (
+from comity.node.derived_state.assets import asset_id, governance_in
+from comity.node.derived_state.code_reviews import (
     Code,
     chain_now,
     changes_in,
@@ -25,14 +25,14 @@ from comity.node.facts.code_reviews import (
     reviews_lacking,
     statement_row,
 )
-from comity.node.facts.intent_status import is_open
+from comity.node.derived_state.intent_status import is_open
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.deciding.code_reviews import REVIEWED
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import AssetName, parts_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.code_reviews import REVIEWED
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, parts_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
 """The newest requests for an asset that are compared with a checkout: production, and a few previews."""

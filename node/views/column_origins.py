@@ -6,20 +6,20 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.claims import PermittedClass, permitted_classes, read_version
-from comity.attestation.judgement.inherited_classes import Label, labels_of, listing
-from comity.node.client.column_forms import ColumnCopy
+from comity.attestation.evaluation.claims import PermittedClass, permitted_classes, read_version
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import Label, labels_of, listing
+from comity.node.client.column_schemas import ColumnCopy
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import state_of
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass, Permit
-from comity.protocol.deciding.column_classes import PLAIN, column_key, stems
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.column_classes import PLAIN, column_key, stems
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.reason_answers import ColumnOrigin, CopiedColumn
+    from comity.node.client.explanation_responses import ColumnOrigin, CopiedColumn
 
 VERSIONS_MAX: Final = 200
 """The number of upstream versions among which the first column with a class is looked for."""

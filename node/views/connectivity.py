@@ -19,8 +19,8 @@ from comity.node.coalition.connectivity import (
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.protocol.bodies.governance import Address
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.toml_values import date_of
 
 WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
 """The versions that know no relay. The earliest releases do not say their version."""

@@ -14,10 +14,10 @@ from comity.node.core.core import CoalitionCore
 from comity.node.store.queries import assets_below, heads_by_asset
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views.node_state import credentials
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import Departure
+    from comity.node.client.governance_responses import Departure
 
 LISTED_MAX: Final = 8
 """Assets that the answer names."""

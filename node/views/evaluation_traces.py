@@ -16,22 +16,28 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.attestation.authority.credentials import Chain, links_from, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.offline import case_of, differences
-from comity.attestation.judgement.adverse import AdverseEffects, weigh_adverse
-from comity.attestation.judgement.approvals import approvals_for
-from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement
-from comity.attestation.judgement.claims import columns_within
-from comity.attestation.judgement.evidence import appraise
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lineage import Certificates, read_input
-from comity.attestation.judgement.owners import transitions_for
-from comity.attestation.machines.supporting_records import authorities
-from comity.attestation.machines.voter import vote_body
-from comity.node.client.plain_values import plain, plain_term
+from comity.attestation.evaluation.adverse import AdverseEffects, weigh_adverse
+from comity.attestation.evaluation.approvals import approvals_for
+from comity.attestation.evaluation.claims import columns_within
+from comity.attestation.evaluation.evaluation_context import (
+    BundleWorking,
+    Case,
+    ClassWorking,
+    Fault,
+    Judgement,
+)
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.evidence import appraise
+from comity.attestation.evaluation.lineage import Certificates, read_input
+from comity.attestation.evaluation.owners import transitions_for
+from comity.attestation.state_machines.supporting_records import authorities
+from comity.attestation.state_machines.voter import vote_body
+from comity.node.client.json_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.code_reviews import statement_row
-from comity.node.facts.intent_status import newest_decision
-from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.derived_state.code_reviews import statement_row
+from comity.node.derived_state.intent_status import newest_decision
+from comity.node.messages.coded_reasons import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
 from comity.protocol.bodies.execution import (
     Ask,
@@ -44,11 +50,11 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Outcome, indices_of
-from comity.protocol.deciding.relied_records import relied_on
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
+from comity.protocol.decision_inputs.record_dependencies import relied_on
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
 if TYPE_CHECKING:
-    from comity.node.client.reason_answers import (
+    from comity.node.client.explanation_responses import (
         AppliedPolicy,
         AppliedTransition,
         ComputedWorking,

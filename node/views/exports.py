@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.inherited_classes import EVERY, labels_of
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import EVERY, labels_of
 from comity.attestation.policy.exports import ExportLines, lines_of
-from comity.node.client.export_forms import (
+from comity.node.client.export_schemas import (
     ColumnState,
     ExportColumn,
     ExportKind,
@@ -18,9 +18,9 @@ from comity.node.client.export_forms import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.assets import governance_in, named_here
-from comity.node.facts.export_entries import is_retired
-from comity.node.facts.exports import (
+from comity.node.derived_state.assets import governance_in, named_here
+from comity.node.derived_state.export_entries import is_retired
+from comity.node.derived_state.exports import (
     has_exact_entry,
     is_closed,
     kind_in,
@@ -28,19 +28,19 @@ from comity.node.facts.exports import (
     review_command,
     sign_for,
 )
-from comity.node.facts.returned_columns import all_notes, note_of
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.facts.unclassified_assets import (
+from comity.node.derived_state.returned_columns import all_notes, note_of
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.unclassified_assets import (
     find_observed_personal_columns,
     find_personal_columns,
     may_be_unclassified,
 )
-from comity.node.facts.undeclared_columns import classes_of_version
+from comity.node.derived_state.undeclared_columns import classes_of_version
 from comity.node.store.queries import assets_below
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.deciding.column_classes import PERSONAL, folded, keys_of
-from comity.protocol.writing.spelling import column_as_written, column_spelled
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.column_classes import PERSONAL, folded, keys_of
+from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

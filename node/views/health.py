@@ -10,32 +10,32 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.attestation.machines.nodes_in_force import nodes_of_members
-from comity.node.client.ending_forms import (
+from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.node.client.expiry_schemas import (
     FREE_BYTES_MIN,
     FREE_BYTES_WARN,
     NOTICE_S,
     RENEWAL_S,
     HealthProblem,
 )
-from comity.node.coalition.ending_words import (
+from comity.node.coalition.expiring_items import endings_among, own_endings
+from comity.node.coalition.expiry_messages import (
     ENDING_CHECKS,
     ENDS,
     ending_problem,
     ending_sentence,
     home_option,
 )
-from comity.node.coalition.endings import endings_among, own_endings
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
-from comity.node.home.home import Home
 from comity.node.messages.escaping import word
+from comity.node.node_dir.node_directory import Home
 from comity.node.views import node_state
 from comity.protocol.limits import ASK_PAST_S
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import NodeStatus
+    from comity.node.client.responses import NodeStatus
 
 ENDINGS_NAMED_MAX: Final = 10
 """Endings that are a problem of their own. The others are only counted."""

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from comity.attestation.machines.invalidation import taken_back
-from comity.node.client.subject_forms import DecisionInput, IndexedPage, IndexedVersion
+from comity.attestation.state_machines.invalidation import taken_back
+from comity.node.client.subject_index_schemas import DecisionInput, IndexedPage, IndexedVersion
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_into
 from comity.node.core.heads import own_heads
-from comity.node.facts.assets import asset_id
+from comity.node.derived_state.assets import asset_id
 from comity.protocol.bodies.execution import Actuation, Intent
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 PAGE_RECORDS: Final = 200
 PAGE_INPUTS: Final = 2_000

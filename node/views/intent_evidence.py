@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
+from comity.attestation.evaluation.evidence import EvidenceResult, appraise
 from comity.attestation.evidence.verdict import TIER_MAX
-from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.machines.records_for_ask import gather
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.plain_values import plain
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.vote_request_records import gather
+from comity.node.client.json_values import plain
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.intent_status import governance_of, newest_decision
-from comity.node.facts.revocations import state_of
+from comity.node.derived_state.intent_status import governance_of, newest_decision
+from comity.node.derived_state.revocations import state_of
 from comity.protocol.bodies.execution import Ask, Attestation, Intent
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, only
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
 
 
 def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.attestation.judgement.claims import permitted_classes
-from comity.node.clearance.clearing import why_not_begun
-from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
+from comity.attestation.evaluation.claims import permitted_classes
+from comity.node.access_checks.authorization import why_not_begun
+from comity.node.client.json_values import plain, plain_output, plain_term, plain_way
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.approvers import approval_row, approvals_of, classes_held
-from comity.node.facts.causes_shown import causes_shown, with_modes
-from comity.node.facts.declined_approvals import classes_wanted, declined, partner_intent_view
-from comity.node.facts.intent_status import (
+from comity.node.derived_state.approvers import approval_row, approvals_of, classes_held
+from comity.node.derived_state.cause_display import causes_shown, with_modes
+from comity.node.derived_state.declined_approvals import classes_wanted, declined, partner_intent_view
+from comity.node.derived_state.intent_status import (
     data_classes_of,
     inputs_shown,
     is_open,
@@ -24,17 +24,20 @@ from comity.node.facts.intent_status import (
     replaced_by,
     standing_of,
 )
-from comity.node.facts.step_answers import answer, claimed_outputs
-from comity.node.messages.terms import need_form, obligation_form
+from comity.node.derived_state.step_responses import answer, claimed_outputs
+from comity.node.messages.coded_reasons import need_form, obligation_form
 from comity.node.views.intent_evidence import evidence_shown
 from comity.node.views.paging import LISTED_MAX, newest_stored
 from comity.protocol.bodies.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import (
+    from comity.node.client.governance_responses import (
+        RecordDetails,
+    )
+    from comity.node.client.responses import (
         CastVote,
         DecisionDetails,
         DecisionSummary,
@@ -45,9 +48,6 @@ if TYPE_CHECKING:
         PermittedPart,
         PursuedIntent,
         RequestedAsset,
-    )
-    from comity.node.client.governance_answers import (
-        RecordDetails,
     )
 
 PARTITIONS_LISTED_MAX: Final = 8

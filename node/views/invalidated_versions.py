@@ -10,27 +10,27 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.attestation.authority.findings import short
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
-from comity.attestation.machines.invalidation import out_of_date, taken_back, version_findings
-from comity.node.clearance.clearing import why_not_read
-from comity.node.client.forms import TermForm
-from comity.node.client.plain_values import plain_term
+from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
+from comity.attestation.state_machines.invalidation import out_of_date, taken_back, version_findings
+from comity.node.access_checks.authorization import why_not_read
+from comity.node.client.json_values import plain_term
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
 from comity.node.core.heads import standing_heads
-from comity.node.facts.listing_quotas import newest_of_each
+from comity.node.derived_state.listing_quotas import newest_of_each
 from comity.node.messages.pooled import asking_again
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.version_reports import reports_on
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Verification
-from comity.protocol.deciding.execution_modes import APART
+from comity.protocol.decision_inputs.execution_modes import APART
 from comity.protocol.pooling.records import ANSWERS, is_answer, is_for_questions
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import (
+    from comity.node.client.version_responses import (
         StandingVersion,
         VersionReport,
         WrongState,

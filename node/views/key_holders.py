@@ -9,7 +9,7 @@ from comity.node.store.rows import FiledRecord
 from comity.protocol.bodies.execution import Actuation, ShareRelease
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import KeyHolder, KeyRole
+    from comity.node.client.version_responses import KeyHolder, KeyRole
 
 
 class KeyHolders:

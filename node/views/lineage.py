@@ -11,36 +11,36 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.judgement.claims import permitted_classes, read_version
-from comity.attestation.judgement.recognition import vouchings
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import taken_back
-from comity.node.clearance.clearing import why_not_read
-from comity.node.client.forms import TermForm
-from comity.node.client.plain_values import plain_term
+from comity.attestation.evaluation.claims import permitted_classes, read_version
+from comity.attestation.evaluation.recognition import vouchings
+from comity.attestation.state_machines.invalidation import taken_back
+from comity.attestation.state_machines.record_set import Holdings
+from comity.node.access_checks.authorization import why_not_read
+from comity.node.client.json_values import plain_term
+from comity.node.client.list_filters import Listed
 from comity.node.client.problems import Refused
-from comity.node.client.selections import Listed
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import proofs_of_two_histories
 from comity.node.core.covered_assets import OUT
 from comity.node.core.crossings import crossed_into
-from comity.node.facts.assets import ADOPTION
-from comity.node.facts.class_obligations import keyed_obligations
-from comity.node.facts.version_marks import marks_of
-from comity.node.messages.terms import governance_form, obligation_form
+from comity.node.derived_state.assets import ADOPTION
+from comity.node.derived_state.class_obligations import keyed_obligations
+from comity.node.derived_state.version_taints import marks_of
+from comity.node.messages.coded_reasons import governance_form, obligation_form
 from comity.node.messages.vouchers import vouched_rows
 from comity.node.store.rows import Head
 from comity.protocol.bodies.engine_media_types import enforced
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Vote
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.relied_records import dependencies, with_dependencies
-from comity.protocol.deciding.vouchers import Voucher
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.record_dependencies import dependencies, with_dependencies
+from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.errors import VerificationError
-from comity.protocol.writing.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import (
+    from comity.node.client.version_responses import (
         CrossedData,
         KnownOfVersion,
         Lineage,

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 from comity.attestation.logs.notes import SIGNS, Verifier
 from comity.node.core.core import CoalitionCore
 from comity.node.core.cosigning import certificates
-from comity.node.store.notes import Cosigned
-from comity.protocol.writing.toml_values import date_of
+from comity.node.store.state_rows import Cosigned
+from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import LogStatus
+    from comity.node.client.responses import LogStatus
 
 
 def log_status(core: CoalitionCore) -> LogStatus | None:

@@ -10,7 +10,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from comity.attestation.authority.signing import key_id
-from comity.attestation.machines.nodes_in_force import certificates_in_force, ended_certificates, is_rooted
+from comity.attestation.state_machines.node_certificates import (
+    certificates_in_force,
+    ended_certificates,
+    is_rooted,
+)
 from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
@@ -19,11 +23,11 @@ from comity.node.core.peers import PeerConnection
 from comity.node.views.connectivity import ConnectionView
 from comity.protocol.bodies import accountability
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import CoalitionOut, Misbehaviour
+    from comity.node.client.responses import CoalitionOut, Misbehaviour
 
 JOIN: Final = "comity coalition join FILE"
 SIGN_AGAIN: Final = "comity renew"

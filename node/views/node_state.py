@@ -1,7 +1,7 @@
 """Builds the JSON of `comity node status`, the coalition, its credentials, and the governed assets' patterns.
 
 These are functions of the core, and run in its thread.
-Lists are bounded, and begin with the newest entry. `comity.node.client.answers` describes each field.
+Lists are bounded, and begin with the newest entry. `comity.node.client.responses` describes each field.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Final
 
 from comity import __version__
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.governance_forms import GovernedForm
-from comity.node.client.plain_values import plain, plain_term
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.node.client.governance_schemas import GovernedForm
+from comity.node.client.json_values import plain, plain_term
 from comity.node.client.problems import Refused
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import EVERY_ASSET
 from comity.node.core.peers import PeerConnection
-from comity.node.facts.revocations import credential_state, replaced_since, state_of
-from comity.node.messages.terms import need_form
+from comity.node.derived_state.revocations import credential_state, replaced_since, state_of
+from comity.node.messages.coded_reasons import need_form
 from comity.node.views.connectivity import ConnectionView
 from comity.node.views.log_state import log_status
 from comity.node.views.member_problems import (
@@ -31,22 +31,22 @@ from comity.node.views.member_problems import (
     voting_members,
 )
 from comity.protocol.bodies.governance import AssetRule, Credential, NodeCertificate, Policy
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.verified import is_a
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.verified import is_a
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import (
-        NodeStatus,
-        PeerNode,
-        WaitingBrief,
-    )
-    from comity.node.client.governance_answers import (
+    from comity.node.client.governance_responses import (
         CertifiedNode,
         Coalition,
         CredentialEntry,
         CredentialTerms,
         GovernedAssets,
         PolicyEntry,
+    )
+    from comity.node.client.responses import (
+        NodeStatus,
+        PeerNode,
+        WaitingBrief,
     )
 
 STATUS_WAITING_MAX: Final = 5

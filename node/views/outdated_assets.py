@@ -5,14 +5,14 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from comity.attestation.judgement.case import Governance
-from comity.attestation.machines.releasing import copy_record_id, release_needs
-from comity.attestation.machines.stricter_policies import columns_withheld
-from comity.node.client.governance_forms import OutdatedAsset
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.state_machines.releases import copy_record_id, release_needs
+from comity.attestation.state_machines.stricter_policies import columns_withheld
+from comity.node.client.governance_schemas import OutdatedAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
-from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.newly_masked_columns import columns_replaced
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.derived_state.newly_masked_columns import columns_replaced
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head

@@ -12,17 +12,17 @@ from collections.abc import Generator, Iterator
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, only_allows_fetch
 from comity.attestation.policy.releases import class_within
-from comity.node.client.export_forms import OUTGOING
+from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, only_allows_fetch
+from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import FiledRecord, filed_of
 from comity.node.views.uses import in_portions, may_have_run
 from comity.protocol.bodies.execution import Actuation, Intent, Observation, Start
-from comity.protocol.deciding.extracts import source_of
+from comity.protocol.decision_inputs.extracts import source_of
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer, is_for_questions
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.serialization.name_escaping import AssetName
 
 PORTION: Final = 200
 """The number of records to read before other work gets its turn: about a hundredth of a second."""

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.node.client.plain_values import plain
+from comity.node.client.json_values import plain
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.revocations import state_of
+from comity.node.derived_state.revocations import state_of
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import OwnerPolicy
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import (
+    from comity.node.client.governance_responses import (
         OwnerPolicyEntry,
         TransitionEntry,
         TransitionTerms,

@@ -14,16 +14,16 @@ from itertools import islice, product
 from typing import Final, TypeAlias, TypeVar
 
 from comity.attestation.policy.releases import class_within
+from comity.node.client.list_filters import LEFT_OUT_MAX, Listed, Selection
 from comity.node.client.problems import Refused
-from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.listing_quotas import age_of, fair_share, newest_of_each
+from comity.node.derived_state.listing_quotas import age_of, fair_share, newest_of_each
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import DIGEST_BYTES, pattern_matches, pattern_within
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, pattern_matches, pattern_within
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 LISTED_MAX: Final = 200
 """The number of rows in a list: as many as a person looks through, and a few hundred kilobytes at most."""

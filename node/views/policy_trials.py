@@ -15,13 +15,12 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from comity.attestation.judgement.case import Case, CompiledPolicy, Fault, Governance
-from comity.attestation.judgement.claims import columns_outside
-from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.stricter_policies import columns_listed
+from comity.attestation.evaluation.claims import columns_outside
+from comity.attestation.evaluation.evaluation_context import Case, CompiledPolicy, Fault, Governance
+from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.policy.rules import compile_rules
-from comity.node.client.forms import TermForm
-from comity.node.client.governance_forms import (
+from comity.attestation.state_machines.stricter_policies import columns_listed
+from comity.node.client.governance_schemas import (
     DecisionTrialAnswer,
     DecisionTrialForm,
     DraftForm,
@@ -29,10 +28,11 @@ from comity.node.client.governance_forms import (
     UnjudgedDecision,
 )
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import governance_in
-from comity.node.facts.causes_shown import causes_shown
-from comity.node.messages.terms import obligation_form
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.cause_display import causes_shown
+from comity.node.messages.coded_reasons import obligation_form
 from comity.node.views.evaluation_traces import case_behind, missing_behind
 from comity.node.views.outdated_assets import outdated_assets
 from comity.protocol.bodies.execution import Actuation, ItemClass, Vote
@@ -40,11 +40,11 @@ from comity.protocol.bodies.governance import Policy, Taxonomy
 from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.writing.encoding import Form, decode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.verified import VerifiedRecord, is_decision
+from comity.protocol.serialization.encoding import Form, decode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
 """Decisions of one page. Votes wait while a page is judged."""

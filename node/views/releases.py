@@ -9,39 +9,39 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
-from comity.attestation.machines.releasing import (
+from comity.attestation.state_machines.releases import (
     MEMBER,
     ReleaseNeeds,
     agreements,
     recipients_waited_for,
     subject_of,
 )
-from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.copy_status import Result, all_results, copy_causes, copy_request, results_in
-from comity.node.clearance.request import Remedy
-from comity.node.client.forms import TermForm
-from comity.node.client.governance_forms import copy_codes
-from comity.node.client.plain_values import plain_term
+from comity.node.access_checks.authorization import unmet_by
+from comity.node.access_checks.copy_status import Result, all_results, copy_causes, copy_request, results_in
+from comity.node.access_checks.request import Remedy
+from comity.node.client.governance_schemas import copy_codes
+from comity.node.client.json_values import plain_term
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
-from comity.node.facts.approvers import signer_name
-from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.recipient_lists import find_exclusions
-from comity.node.facts.results import approvals_of, has_left, is_copied, merged, own_slots, sharing
-from comity.node.facts.shares import is_shared_with
-from comity.node.facts.versions import with_twins
+from comity.node.derived_state.approvers import signer_name
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.derived_state.recipient_lists import find_exclusions
+from comity.node.derived_state.results import approvals_of, has_left, is_copied, merged, own_slots, sharing
+from comity.node.derived_state.shares import is_shared_with
+from comity.node.derived_state.versions import with_twins
 from comity.node.messages.copy_causes import copy_due, copy_lacks
 from comity.node.messages.pooled import PADDED
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.intents_and_decisions import intent_row
 from comity.protocol.bodies.execution import Actuation, Intent
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import WaitingSummary
-    from comity.node.client.governance_answers import ReleaseEntry
-    from comity.node.client.reason_answers import BridgeRefusal
+    from comity.node.client.explanation_responses import BridgeRefusal
+    from comity.node.client.governance_responses import ReleaseEntry
+    from comity.node.client.responses import WaitingSummary
 
 
 def releases(core: CoalitionCore) -> list[ReleaseEntry]:

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from comity.attestation.judgement.case import Governance
-from comity.node.client.code_forms import AssetCode
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.node.client.code_schemas import AssetCode
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.approvers import approvals_of, author_of, why_not_counted
-from comity.node.facts.code_reviews import changes_between, code_of_intent
-from comity.node.facts.intent_status import governance_at
-from comity.node.views import request_words as words
+from comity.node.derived_state.approvers import approvals_of, author_of, why_not_counted
+from comity.node.derived_state.code_reviews import changes_between, code_of_intent
+from comity.node.derived_state.intent_status import governance_at
+from comity.node.views import fact_formatting as words
 from comity.node.views.request_data import Data, data_read
 from comity.protocol.bodies.execution import Intent, Observation
-from comity.protocol.deciding.code_reviews import REVIEWED
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.code_reviews import REVIEWED
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 EARLIER_MAX: Final = 100
 """Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""

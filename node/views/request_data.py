@@ -7,20 +7,20 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.claims import PermittedClass, read_version
-from comity.attestation.judgement.inherited_classes import labels_of
-from comity.node.coalition.personal_names import looking_personal
+from comity.attestation.evaluation.claims import PermittedClass, read_version
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import labels_of
+from comity.node.coalition.personal_column_names import looking_personal
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
-from comity.node.facts.class_obligations import keyed_obligations
-from comity.node.views import request_words as words
+from comity.node.derived_state.class_obligations import keyed_obligations
+from comity.node.views import fact_formatting as words
 from comity.protocol.bodies.execution import Actuation, Intent, ItemClass
-from comity.protocol.deciding.column_classes import PLAIN, classes_withheld, keys_of
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.value_obligations import REPLACEMENTS, columns_of
-from comity.protocol.writing.spelling import column_as_written
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.column_classes import PLAIN, classes_withheld, keys_of
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord
 
 LISTED_MAX: Final = 200
 """Columns of one class that are named for an output which can have no others."""

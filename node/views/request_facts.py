@@ -13,29 +13,29 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.judgement.case import Case, Governance, Judgement
-from comity.attestation.judgement.claims import PermittedClass, permitted_classes
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lifting_needs import merge_assumed, supposing
-from comity.attestation.machines.supporting_records import chain_of
+from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
+from comity.attestation.evaluation.evaluation_context import Case, Governance, Judgement
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.unblocking_needs import merge_assumed, supposing
 from comity.attestation.policy.releases import releasable
-from comity.node.client.answers import RequestFact
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.responses import RequestFact
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
-from comity.node.facts.intent_status import governance_of, is_open, newest_decision, own_vote
-from comity.node.messages.terms import obligation_form
-from comity.node.views import request_words as words
+from comity.node.derived_state.intent_status import governance_of, is_open, newest_decision, own_vote
+from comity.node.messages.coded_reasons import obligation_form
+from comity.node.views import fact_formatting as words
 from comity.node.views.evaluation_traces import case_behind, missing_behind
-from comity.node.views.question_facts import question_facts
+from comity.node.views.pooled_query_facts import question_facts
 from comity.node.views.request_changes import changes, code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_read, data_written, described
 from comity.protocol.bodies.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
 from comity.protocol.bodies.outcome import Mode
-from comity.protocol.deciding.extracts import source_of
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import LIFT_SET_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE
-from comity.protocol.writing.verified import VerifiedRecord, is_a
+from comity.protocol.serialization.verified import VerifiedRecord, is_a
 
 FORESEEN_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""

@@ -9,31 +9,31 @@ import base64
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from comity.attestation.judgement.claims import read_version
-from comity.attestation.machines.releasing import COPY_DECLINED, copy_answers
+from comity.attestation.evaluation.claims import read_version
 from comity.attestation.policy.releases import EVERYBODY
-from comity.node.clearance.copy_status import Result, results_in, results_of, why_no_look
-from comity.node.client.look_forms import ResultDetails
+from comity.attestation.state_machines.releases import COPY_DECLINED, copy_answers
+from comity.node.access_checks.copy_status import Result, results_in, results_of, why_no_look
+from comity.node.client.result_preview_schemas import ResultDetails
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.approvers import author_of, credentials_for
-from comity.node.facts.assets import governance_in
-from comity.node.facts.record_limits import upgrade_hint
-from comity.node.facts.record_lookup import target_of
-from comity.node.facts.result_viewers import viewer_classes
-from comity.node.facts.results import VersionRecord, has_left
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.facts.versions import held_version, with_twins
+from comity.node.derived_state.approvers import author_of, credentials_for
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.record_limits import upgrade_hint
+from comity.node.derived_state.record_lookup import target_of
+from comity.node.derived_state.result_viewers import viewer_classes
+from comity.node.derived_state.results import VersionRecord, has_left
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.derived_state.versions import held_version, with_twins
+from comity.node.messages.coded_reasons import obligation_form
 from comity.node.messages.pooled import PADDED
-from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as
-from comity.node.views import request_words as words
-from comity.node.views.question_facts import question_facts
+from comity.node.views import fact_formatting as words
+from comity.node.views.pooled_query_facts import question_facts
 from comity.node.views.request_changes import code_lines
 from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.serialization.name_escaping import column_as_written
 
 
 def result_details(core: CoalitionCore, name: str) -> ResultDetails:

@@ -13,29 +13,29 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from comity.attestation.machines.releasing import MEMBER, ReleaseNeeds, agreements, subject_of
 from comity.attestation.policy.releases import EVERYBODY, releasable_classes
-from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.copy_status import copy_causes, copy_request
-from comity.node.client.export_forms import REVIEW
-from comity.node.client.share_forms import Share, ShareRecipient, ShareState
+from comity.attestation.state_machines.releases import MEMBER, ReleaseNeeds, agreements, subject_of
+from comity.node.access_checks.authorization import unmet_by
+from comity.node.access_checks.copy_status import copy_causes, copy_request
+from comity.node.client.export_schemas import REVIEW
+from comity.node.client.share_schemas import Share, ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing
 from comity.node.core.peers import PeerConnection
-from comity.node.facts.assets import governance_in, governs, named_here
-from comity.node.facts.exports import list_of
-from comity.node.facts.results import VersionRecord, is_copied
-from comity.node.facts.shares import RETURN_A_TABLE, file_missing, file_type_of
-from comity.node.facts.unconfirmed_restore import restore_refusal, term_of
-from comity.node.home.shared_files import SharedFiles
+from comity.node.derived_state.assets import governance_in, governs, named_here
+from comity.node.derived_state.exports import list_of
+from comity.node.derived_state.results import VersionRecord, is_copied
+from comity.node.derived_state.shares import RETURN_A_TABLE, file_missing, file_type_of
+from comity.node.derived_state.unconfirmed_restore import restore_refusal, term_of
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.messages.escaping import word
+from comity.node.node_dir.shared_files import SharedFiles
 from comity.node.views.uses import in_portions
 from comity.protocol.bodies.execution import Actuation, Permit, ShareRelease
-from comity.protocol.deciding.replaced_values import OLDER_ROWS
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 from comity.protocol.exchange.sealing import keys_subject
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.name_escaping import column_as_written
 
 RECORDS_READ_MAX: Final = 1_000
 """The newest records of an asset's fetches that are read. `comity uses` reads all."""

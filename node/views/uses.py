@@ -14,25 +14,25 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final, cast
 
 from comity.attestation.authority.findings import short
-from comity.attestation.machines.deletions import EXCHANGE, STORE, deletions
-from comity.attestation.machines.invalidation import out_of_date
-from comity.attestation.machines.releasing import (
+from comity.attestation.state_machines.deletions import EXCHANGE, STORE, deletions
+from comity.attestation.state_machines.invalidation import out_of_date
+from comity.attestation.state_machines.releases import (
     MEMBER,
     RELEASED_TO,
     approvals_named,
     is_fetch,
     only_allows_fetch,
 )
-from comity.node.client.governance_forms import EVERYBODY
-from comity.node.client.look_forms import LOOKED
+from comity.node.client.governance_schemas import EVERYBODY
 from comity.node.client.problems import first_of, not_found
+from comity.node.client.result_preview_schemas import LOOKED
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import key_of
-from comity.node.facts.approvers import signer_name
-from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.audit_mode_outcomes import seen_in
-from comity.node.facts.record_lookup import target_of
-from comity.node.facts.versions import with_twins
+from comity.node.derived_state.approvers import signer_name
+from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.audit_mode_outcomes import seen_in
+from comity.node.derived_state.record_lookup import target_of
+from comity.node.derived_state.versions import with_twins
 from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import FiledRecord, in_pages
 from comity.node.views.key_holders import KeyHolders
@@ -50,12 +50,12 @@ from comity.protocol.bodies.governance import Credential
 from comity.protocol.exchange.sealing import keys_subject
 from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.records import EXTRACT_TYPE, is_answer
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import asset_and_partition, parts_of
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.name_escaping import asset_and_partition, parts_of
+from comity.protocol.serialization.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import (
+    from comity.node.client.version_responses import (
         AssetsMade,
         AssetUse,
         AssetUses,

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.judgement.adverse import OUT_OF_DATE, says_out_of_date
-from comity.attestation.judgement.reporting_rights import is_report
-from comity.attestation.machines.cases import adverse_to
-from comity.attestation.machines.invalidation import taken_back
-from comity.node.client.plain_values import plain
+from comity.attestation.evaluation.adverse import OUT_OF_DATE, says_out_of_date
+from comity.attestation.evaluation.reporting_rights import is_report
+from comity.attestation.state_machines.evaluation_context import adverse_to
+from comity.attestation.state_machines.invalidation import taken_back
+from comity.node.client.json_values import plain
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.versions import held_version, report_counts, revoked_by
+from comity.node.derived_state.versions import held_version, report_counts, revoked_by
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import VersionReport, VersionReports
+    from comity.node.client.version_responses import VersionReport, VersionReports
 SAID_MAX: Final = 200
 """The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
 

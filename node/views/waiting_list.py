@@ -10,32 +10,44 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, cast
 
-from comity.attestation.machines.tracked_intent import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
-from comity.node.clearance.copy_status import Result
-from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
-from comity.node.client.forms import TermForm
-from comity.node.client.plain_values import plain_term
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.node.access_checks.copy_status import Result
+from comity.node.client.json_values import plain_term
+from comity.node.client.responses import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
+from comity.node.client.step_schemas import TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.approvers import approvals_of, classes_held, credential_of, why_not_counted
-from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code_reviews import ASSETS_TOLD_MAX, detailed_needs, left_unreviewed, review_helps
-from comity.node.facts.declined_approvals import partner_intent_view
-from comity.node.facts.held_run_lookup import HeldRun, HeldStep, held_runs
-from comity.node.facts.intent_status import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
-from comity.node.facts.listing_quotas import fair_share
-from comity.node.facts.step_answers import answer
-from comity.node.messages.sentences import TO_RECOGNISE, deed_for
-from comity.node.messages.terms import need_form
+from comity.node.derived_state.approvers import approvals_of, classes_held, credential_of, why_not_counted
+from comity.node.derived_state.cause_display import with_modes
+from comity.node.derived_state.code_reviews import (
+    ASSETS_TOLD_MAX,
+    detailed_needs,
+    left_unreviewed,
+    review_helps,
+)
+from comity.node.derived_state.declined_approvals import partner_intent_view
+from comity.node.derived_state.held_run_lookup import HeldRun, HeldStep, held_runs
+from comity.node.derived_state.intent_status import (
+    SEEN,
+    departed_owners,
+    is_open,
+    mode_of,
+    own_vote,
+    standing_of,
+)
+from comity.node.derived_state.listing_quotas import fair_share
+from comity.node.derived_state.step_responses import answer
+from comity.node.messages.coded_reasons import need_form
+from comity.node.messages.reason_text import TO_RECOGNISE, deed_for
 from comity.node.views.intents_and_decisions import intent_row
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import copies_waiting, deferred_row, waiting_results
 from comity.protocol.bodies.execution import Actuation, Attestation, Intent
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Mode, Need, union
-from comity.protocol.deciding.code_reviews import CODE_REVIEW
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
 from comity.protocol.pooling.records import is_answer
-from comity.protocol.writing.verified import AnyRecord, VerifiedRecord, is_a
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
 
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""

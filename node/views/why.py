@@ -17,40 +17,40 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.bundles.offline import counted_by
-from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.claims import (
+from comity.attestation.evaluation.claims import (
     PermittedClass,
     causes_in,
     item_filled,
     outcomes_on,
     permitted_classes,
 )
-from comity.attestation.judgement.reviews import is_statement
-from comity.node.clearance.clearing import why_not_read
-from comity.node.client.code_forms import CodeStatement
-from comity.node.client.forms import RefusalForm, TermForm
-from comity.node.client.plain_values import plain_term
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.reviews import is_statement
+from comity.node.access_checks.authorization import why_not_read
+from comity.node.client.code_schemas import CodeStatement
+from comity.node.client.json_values import plain_term
 from comity.node.client.problems import NAME_BYTES_MAX, Refused, first_of, format_clause
+from comity.node.client.step_schemas import RefusalForm, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.assets import asset_id
-from comity.node.facts.automation_credentials import usual_realm
-from comity.node.facts.code_reviews import detailed_needs, statement_row
-from comity.node.facts.held_run_lookup import HeldRun, held_run, held_runs
-from comity.node.facts.intent_status import newest_decision
-from comity.node.facts.published_assets import published_names
-from comity.node.facts.record_lookup import (
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.derived_state.code_reviews import detailed_needs, statement_row
+from comity.node.derived_state.held_run_lookup import HeldRun, held_run, held_runs
+from comity.node.derived_state.intent_status import newest_decision
+from comity.node.derived_state.published_assets import published_names
+from comity.node.derived_state.record_lookup import (
     ID_DIGITS_MIN,
     is_whole_id,
     named_by_id,
     partitions_listed,
     slots_of,
 )
-from comity.node.facts.step_answers import COPY, is_of_copy
-from comity.node.facts.stricter_rules import outdated_message
-from comity.node.facts.version_marks import marks_of
-from comity.node.facts.versions import run_behind, verdicts_on
-from comity.node.messages.terms import cause_form, obligation_form
+from comity.node.derived_state.step_responses import COPY, is_of_copy
+from comity.node.derived_state.stricter_rules import outdated_message
+from comity.node.derived_state.version_taints import marks_of
+from comity.node.derived_state.versions import run_behind, verdicts_on
+from comity.node.messages.coded_reasons import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
 from comity.node.views import intents_and_decisions
@@ -63,15 +63,14 @@ from comity.node.views.releases import copies_lacking
 from comity.node.views.waiting_list import unasked
 from comity.protocol.bodies.engine_media_types import enforced
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Permit, Start, Vote
-from comity.protocol.deciding.column_classes import column_key
-from comity.protocol.writing.body_decoding import decoded
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import asset_and_partition, column_as_written, column_spelled
-from comity.protocol.writing.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
+from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import asset_and_partition, column_as_written, column_spelled
+from comity.protocol.serialization.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import Term
-    from comity.node.client.reason_answers import (
+    from comity.node.client.explanation_responses import (
         BridgeRefusal,
         ColumnOrigin,
         ReasonDecision,
@@ -80,7 +79,8 @@ if TYPE_CHECKING:
         WorkRecord,
         WrittenVersion,
     )
-    from comity.node.client.version_answers import AuthorityMark
+    from comity.node.client.responses import Term
+    from comity.node.client.version_responses import AuthorityMark
 
 INTENTS_MAX: Final = 50
 """The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id
-from comity.protocol.writing.spelling import column_as_written
+from comity.node.derived_state.assets import asset_id
+from comity.protocol.serialization.name_escaping import column_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import WithheldPage, WithheldRows
+    from comity.node.client.version_responses import WithheldPage, WithheldRows
 
 PAGE_ROWS: Final = 100
 """Entries of one page. Each has at most 1 MB of values."""

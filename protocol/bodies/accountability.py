@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 import msgspec
 
 from comity.protocol.limits import RECORD_BYTES_MAX, SIGNED_NOTE_BYTES_MAX
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import Code, Digest, Natural, Salt, ShortText
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import Code, Digest, Natural, Salt, ShortText
 
 
 class Checkpoint(Form, frozen=True):

@@ -14,9 +14,9 @@ from typing import Final, TypeAlias
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.execution import Actuation, Ask, Vote
 from comity.protocol.limits import BODY_BYTES_MAX, SALT_BYTES
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.verified import AnyRecord
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.verified import AnyRecord
 
 Slot: TypeAlias = tuple[str, str, str, int]
 """Writer, asset, partition and generation."""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final, Literal, TypeAlias, get_args
 
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.writing.identifiers import Timestamp, has_form, sha256
+from comity.protocol.serialization.identifiers import Timestamp, has_form, sha256
 
 Control: TypeAlias = Literal["log_begins", "records_lost", "audit_mode", "pruned"]
 """The claims of these records."""

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from comity.protocol.deciding.column_classes import folded
+from comity.protocol.decision_inputs.column_classes import folded
 
 if TYPE_CHECKING:
     from comity.protocol.bodies.execution import Actuation, Content

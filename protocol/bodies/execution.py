@@ -13,7 +13,7 @@ import msgspec
 
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation, Outcome, Parameter
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     CLAIMS_MAX,
@@ -31,8 +31,8 @@ from comity.protocol.limits import (
     SIGNED_NOTE_BYTES_MAX,
     TERMS_MAX,
 )
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,

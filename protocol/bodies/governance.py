@@ -10,8 +10,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.deciding.evidence import Hardware
-from comity.protocol.deciding.execution_modes import WAYS_MAX
+from comity.protocol.decision_inputs.evidence import Hardware
+from comity.protocol.decision_inputs.execution_modes import WAYS_MAX
 from comity.protocol.limits import (
     ADDRESSES_MAX,
     CHAIN_MAX,
@@ -30,8 +30,8 @@ from comity.protocol.limits import (
     TERMS_MAX,
 )
 from comity.protocol.pooling.terms import TABLES_MAX, Terms
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import (
     SHOWN,
     AssetPattern,
     ClassName,

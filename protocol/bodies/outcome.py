@@ -16,8 +16,8 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 
 from comity.protocol.limits import COLUMNS_MAX, ITEMS_MAX, RANGES_MAX
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.identifiers import Code, Int, ShortText
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.identifiers import Code, Int, ShortText
 
 
 class Mode(enum.StrEnum):

@@ -24,9 +24,9 @@ from comity.protocol.limits import (
     EPOCHS_MAX,
     RECORD_BYTES_MAX,
 )
-from comity.protocol.writing.encoding import Form, decode, encode
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import Digest
+from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import Digest
 
 _RecordBytes = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 

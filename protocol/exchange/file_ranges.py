@@ -14,8 +14,8 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import ProblemFrame, RecordBytes
 from comity.protocol.limits import ASK_RECORDS_MAX, FILE_RANGE_BYTES, KEYS_MAX
-from comity.protocol.writing.encoding import Form, decode, encode
-from comity.protocol.writing.identifiers import Digest, Natural
+from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.identifiers import Digest, Natural
 
 _LENGTH_BYTES: Final = 4
 _FORM_BYTES_MAX: Final = 16 * KEYS_MAX

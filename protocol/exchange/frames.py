@@ -12,8 +12,8 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-from comity.protocol.deciding.extracts import Statement
-from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
+from comity.protocol.decision_inputs.extracts import Statement
+from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.partitioning import Partitioning
 from comity.protocol.limits import (
@@ -35,8 +35,16 @@ from comity.protocol.limits import (
     VOUCHED_MAX,
 )
 from comity.protocol.pooling.files import FiguresFile
-from comity.protocol.writing.encoding import Form, decode_value, encode
-from comity.protocol.writing.identifiers import AssetId, Code, Digest, MemberId, Natural, Realm, ShortText
+from comity.protocol.serialization.encoding import Form, decode_value, encode
+from comity.protocol.serialization.identifiers import (
+    AssetId,
+    Code,
+    Digest,
+    MemberId,
+    Natural,
+    Realm,
+    ShortText,
+)
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 _Records: TypeAlias = Annotated[tuple[RecordBytes, ...], msgspec.Meta(max_length=RELIED_MAX * 2)]

@@ -13,8 +13,8 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
-from comity.protocol.writing.encoding import Form, decode_value, encode
-from comity.protocol.writing.identifiers import AssetId, Digest, Natural, ShortText
+from comity.protocol.serialization.encoding import Form, decode_value, encode
+from comity.protocol.serialization.identifiers import AssetId, Digest, Natural, ShortText
 
 
 class SlotHead(Form, frozen=True):

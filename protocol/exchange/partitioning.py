@@ -11,8 +11,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import Int, ShortText
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import Int, ShortText
 
 KEY_SEPARATOR: Final = "|"
 """Joins the keys of the dimensions in a multi-dimensional partition key."""

@@ -17,8 +17,8 @@ import msgspec
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import SEAL_BYTES
-from comity.protocol.writing.encoding import Form, decode, encode
-from comity.protocol.writing.identifiers import AssetId, ShortText, sha256
+from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.identifiers import AssetId, ShortText, sha256
 
 MAGIC: Final = b"comity sealed 1\n"
 SECRET_ID_BYTES: Final = 8

@@ -9,8 +9,8 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import RecordBytes
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
-from comity.protocol.writing.encoding import Form, decode, encode
-from comity.protocol.writing.identifiers import Digest
+from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.identifiers import Digest
 
 SIDECAR_BYTES_MAX: Final = 1_048_576
 """A sidecar holds one certificate: some ten records of a few kilobytes."""

@@ -12,8 +12,8 @@ import msgspec
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, ENDING, MAGIC, salted
 from comity.protocol.limits import BUNDLE_BYTES_MAX, MEMBERS_MAX
-from comity.protocol.writing.encoding import Form, decode, encode
-from comity.protocol.writing.identifiers import MemberId, Salt, sha256
+from comity.protocol.serialization.encoding import Form, decode, encode
+from comity.protocol.serialization.identifiers import MemberId, Salt, sha256
 
 PROOF_MAGIC: Final = b"comity pooled 1\n"
 POOLED_BYTES_KEPT: Final = 2 * 1_048_576

@@ -9,8 +9,8 @@ from decimal import Decimal
 from typing import Final
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.answer_checks import GroupValues, group_values
-from comity.protocol.pooling.figures import Group, Plan, Row
+from comity.protocol.pooling.aggregates import Group, Plan, Row
+from comity.protocol.pooling.response_validation import GroupValues, group_values
 from comity.protocol.pooling.terms import Column
 
 _COMPARISONS: Final = {"<=": -1, "<": -2, "≤": -1, ">=": 1, ">": 2, "≥": 1}

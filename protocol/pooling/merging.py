@@ -16,12 +16,7 @@ from fractions import Fraction
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.answer_checks import (
-    GroupValues,
-    group_values,
-    require_fitting,
-)
-from comity.protocol.pooling.figures import (
+from comity.protocol.pooling.aggregates import (
     Answer,
     Bins,
     Cause,
@@ -32,6 +27,11 @@ from comity.protocol.pooling.figures import (
     Plan,
     Sum,
     Withheld,
+)
+from comity.protocol.pooling.response_validation import (
+    GroupValues,
+    group_values,
+    require_fitting,
 )
 from comity.protocol.pooling.terms import Column, Terms
 

@@ -13,8 +13,8 @@ import msgspec
 
 from comity.protocol.limits import COLUMNS_MAX, MEMBERS_MAX
 from comity.protocol.pooling.terms import LeastGroup, Name, PerDay, Terms
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.identifiers import (
     ClassName,
     Code,
     Digest,
@@ -24,7 +24,7 @@ from comity.protocol.writing.identifiers import (
     Timestamp,
     sha256,
 )
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.serialization.name_escaping import AssetName
 
 ORCHESTRATOR: Final = "comity-pool"
 ANSWERS: Final = "_answers"

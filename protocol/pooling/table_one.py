@@ -9,8 +9,7 @@ from fractions import Fraction
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.answer_checks import GroupValues, bare_keys
-from comity.protocol.pooling.figures import Figure, Group
+from comity.protocol.pooling.aggregates import Figure, Group
 from comity.protocol.pooling.level_order import list_levels, order_levels
 from comity.protocol.pooling.merging import (
     Pooled,
@@ -21,6 +20,7 @@ from comity.protocol.pooling.merging import (
     quantile_bounds,
     quotient,
 )
+from comity.protocol.pooling.response_validation import GroupValues, bare_keys
 from comity.protocol.pooling.terms import Column, Terms
 
 CELLS_MAX: Final = 100_000

@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX, MEMBERS_MAX
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import ClassName, Code, MemberId
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import ClassName, Code, MemberId
 
 LEAST_GROUP: Final = 5
 """No terms allow a figure about fewer persons."""

@@ -24,8 +24,8 @@ import duckdb
 from benches.figures import figure, lines, machine
 from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm, StepForm
 from comity.node.dev.processes import comity_words, end_processes, environment, start_process
-from comity.node.home.config import read_config, write_config
-from comity.protocol.writing.identifiers import sha256
+from comity.node.node_dir.config import read_config, write_config
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from command_line import comity
 from demo_main.mcp_session import Session

@@ -25,7 +25,7 @@ from comity.attestation.evidence import byte_readers, certificates, nitro, tdx_c
 from comity.attestation.evidence.signatures import EcKey, RsaKey
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.deciding.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import Hardware, Quoted
 
 T, NONCE = 1_750_400_000, bytes(range(32))
 HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}

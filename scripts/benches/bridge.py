@@ -33,7 +33,7 @@ from benches import bridge_launched, bridge_local, bridge_shapes
 from benches.coalition import names, rules
 from benches.figures import figure, lines, machine
 from comity.node.client import NodeClient, NodeError
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.limits import START_MARGIN_S
 from houses import draft, hand_of, join, make_member, short_folder, sign

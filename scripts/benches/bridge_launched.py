@@ -17,7 +17,7 @@ from typing import Any
 import dagster as dg
 from dagster._core.instance import InstanceRef
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from dagster_service import Service, service
 
 DEFINITIONS = """

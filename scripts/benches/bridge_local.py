@@ -43,5 +43,5 @@ def end_node(place: Path) -> None:
     """End the local node whose state is in this folder. It would run on for ten minutes."""
     listed = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True)
     for line in listed.stdout.splitlines():
-        if "comity.node.local" in line and f" {place}/state/" in line:
+        if "comity.node.local_node" in line and f" {place}/state/" in line:
             os.kill(int(line.split()[0]), signal.SIGKILL)

@@ -33,10 +33,10 @@ AT_FIRST_USE: Final = (
     "duckdb",
     "pyarrow.parquet",
     "comity.steps.project_stores.stored_table",
-    "comity.protocol.writing.body_decoding",
+    "comity.protocol.serialization.body_decoding",
     "comity.steps.tables.column_checks",
     "comity.steps.storage.content_digest",
-    "comity.steps.tables.kept_types",
+    "comity.steps.tables.original_types",
     "comity.steps.tables.subjects",
 )
 """Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""

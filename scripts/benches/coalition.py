@@ -10,8 +10,8 @@ from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from world import START as WORLD_START
 from world import World, policy_body, taxonomy_body
 

@@ -27,10 +27,10 @@ from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.node.core.worker_thread import Worker
 from comity.node.store.queries import Store
+from comity.node.telemetry.instrumented_core import WatchedCore
+from comity.node.telemetry.instrumented_transport import WatchedTransport, watched_handler
 from comity.node.telemetry.metrics import Metrics
-from comity.node.telemetry.watched_core import WatchedCore
-from comity.node.telemetry.watched_transport import WatchedTransport, watched_handler
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from world import ENGINES
 

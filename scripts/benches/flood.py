@@ -20,7 +20,7 @@ import trio
 
 from benches.decide import Cluster
 from benches.figures import figure, lines, machine
-from comity.gossip.guests import guest_key
+from comity.gossip.invitees import guest_key
 from floods import KINDS, MANY, ONE, Flood
 
 SEED = bytes(32)

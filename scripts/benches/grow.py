@@ -18,10 +18,10 @@ from benches.bridge import Coalition
 from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
 from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
-from comity.protocol.writing.identifiers import sha256
-from comity.steps.course.course import Course
-from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.port import MeasuredVersion, Slot
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.storage.interfaces import MeasuredVersion, Slot
 from houses import short_folder
 
 DIGEST: Final = sha256(b"code").hex()

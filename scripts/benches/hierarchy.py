@@ -28,14 +28,14 @@ from benches.hierarchy_network import TRIES_MAX, Cost, Network, forget
 from benches.lineage import took
 from comity.attestation.bundles.exporting import export_bundle, records_behind
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.machines.supporting_records import certificate_records
+from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.governance import AssetRule
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.vouchers import ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.vouchers import ToVouch, origin_of, stands_for
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from regions import Border, above, recognition_of
 from stories import roots_of
 from world import ENGINE, START, YEAR, World, policy_body

@@ -16,19 +16,19 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from comity.attestation.authority import recognised_coalitions, signing
-from comity.attestation.judgement import policy_facts
-from comity.attestation.machines.carrying import PendingVoucher
-from comity.attestation.machines.requester import (
+from comity.attestation.authority import recognized_coalitions, signing
+from comity.attestation.evaluation import policy_facts
+from comity.attestation.policy import engine
+from comity.attestation.state_machines.requester import (
     Event,
     IntentFiled,
     StoreOwn,
     VoteArrived,
     VoterAbstained,
 )
-from comity.attestation.machines.tracked_intent import TrackedIntent
-from comity.attestation.machines.voter import AskArrived, StoreRecords, StoreVote
-from comity.attestation.policy import engine
+from comity.attestation.state_machines.tracked_intent import TrackedIntent
+from comity.attestation.state_machines.voter import AskArrived, StoreRecords, StoreVote
+from comity.attestation.state_machines.voucher_planning import PendingVoucher
 from comity.protocol.exchange.frames import (
     Answer,
     AskFrame,
@@ -38,7 +38,7 @@ from comity.protocol.exchange.frames import (
     VoteFrame,
     encode_frame,
 )
-from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from regions import answer_of
 from simulation import LIARS, Faults, Simulation
 from world import World
@@ -50,7 +50,7 @@ TRIES_MAX: Final = 60
 """Waits after which a decision or a voucher counts as failed."""
 CACHES: Final = [
     function
-    for module in (recognised_coalitions, signing, policy_facts, engine)
+    for module in (recognized_coalitions, signing, policy_facts, engine)
     for function in vars(module).values()
     if hasattr(function, "cache_clear")
 ]

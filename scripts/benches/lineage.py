@@ -27,11 +27,11 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import Report, verify_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.protocol.bodies.governance import Credential, Epoch, NodeCertificate
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, pre_authentication_encoding
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, pre_authentication_encoding
+from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, share
 from world import ENGINES, START, World
 

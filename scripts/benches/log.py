@@ -33,14 +33,14 @@ from comity.attestation.logs.tree import (
 )
 from comity.node.client import NodeClient
 from comity.node.clock import DAY_S, HOUR_S
-from comity.node.home.config import read_config
-from comity.node.home.home import NODE_KEY, Home
-from comity.node.home.keystore import load_seed
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.keystore import load_seed
+from comity.node.node_dir.node_directory import NODE_KEY, Home
 from comity.node.store.log_tree import LogTree
-from comity.node.store.notes import KeptCheckpoint
 from comity.node.store.queries import Store
+from comity.node.store.state_rows import KeptCheckpoint
 from comity.node.store.tables import WITH_LOG
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from houses import short_folder
 from older_stores import make_older, sql
 

@@ -14,16 +14,16 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.authority.signing import SigningKey, sign_record
-from comity.node.home.config import read_config
-from comity.node.home.home import NODE_KEY, Home
-from comity.node.home.keystore import load_seed
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.keystore import load_seed
+from comity.node.node_dir.node_directory import NODE_KEY, Home
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head, IntentRow, slot_subject
 from comity.protocol.bodies.execution import RunReference
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, body_reference
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, body_reference
+from comity.protocol.serialization.identifiers import sha256
 from older_stores import sql
 
 ASSETS: Final = 100

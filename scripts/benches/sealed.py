@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benches.figures import figure, lines, machine
 from benches.home import found_own
-from comity.node.client.key_forms import ciphers
+from comity.node.client.key_transport import ciphers
 from organizations import founded_organizations
 from studies import policy
 

@@ -12,8 +12,8 @@ import pyarrow as pa
 
 from benches.figures import figure, lines, machine
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import PermitValues
-from comity.steps.permits.restriction import restricted
+from comity.node.client.permit_values import PermitValues
+from comity.steps.enforcement.restriction import restricted
 
 
 def main() -> None:

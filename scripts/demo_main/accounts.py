@@ -121,7 +121,7 @@ def _problem(account: Account, place: Path) -> str | None:
     """Why another user cannot run the demo's programs, or None."""
     try:
         subprocess.run(
-            [sys.executable, "-P", "-c", "import comity.protocol.writing.kinds"],
+            [sys.executable, "-P", "-c", "import comity.protocol.serialization.kinds"],
             cwd=place,
             env={"PATH": "/usr/bin:/bin"},
             check=True,

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Final
 
-from comity.node.home.config import read_config, write_config
+from comity.node.node_dir.config import read_config, write_config
 from demo_main.nodes import Node
 from demo_main.object_store import ObjectStore
 from demo_main.officer import OfficersBrowser

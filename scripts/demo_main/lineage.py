@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comity.node.messages.sentences import obligation_sentence
+from comity.node.messages.reason_text import obligation_sentence
 from comity.protocol.bodies.execution import Actuation, Ask, Intent, Permit
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 
 
 @dataclass(frozen=True, slots=True)

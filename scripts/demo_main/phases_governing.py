@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.home.home import Home
-from comity.node.maintenance.kept_proposals import proposal_file
+from comity.node.maintenance.proposal_files import proposal_file
+from comity.node.node_dir.node_directory import Home
 from demo_main.nodes import MEET_S, until
 from demo_main.organizations import Organization
 from demo_main.phases_absence import DRAFT, DRAFT_JOB, made_under

@@ -13,8 +13,8 @@ from typing import Any, Final
 import pandas as pd
 
 from comity.attestation.authority.signing import key_id
-from comity.node.home.keystore import companion, load_public
-from comity.protocol.deciding.extracts import source_of
+from comity.node.node_dir.keystore import companion, load_public
+from comity.protocol.decision_inputs.extracts import source_of
 from demo_main.commands import program
 from demo_main.organizations import OWN, Organization
 from demo_main.patients import (

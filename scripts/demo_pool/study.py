@@ -13,9 +13,9 @@ import duckdb
 from comity.node.client import NodeClient, pool_client
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
-from comity.node.dev.founding import free_ports
+from comity.node.dev.coalition_setup import free_ports
 from comity.node.dev.processes import POLL_S, READY_S, Child, end_processes, require_ready
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from demo_short.terminal import RUNNING, Folder, each_runs, require
 
 WARDS: Final = (

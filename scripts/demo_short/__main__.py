@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pyarrow.parquet import read_table
 
-from comity.node.dev.founding import free_ports
+from comity.node.dev.coalition_setup import free_ports
 from comity.node.dev.processes import end_processes, require_ready
 from comity.protocol.exchange.sealing import MAGIC
 from demo_short.terminal import RUNNING, Folder, each_runs, perform, require, say

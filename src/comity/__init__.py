@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from comity.protocol.errors import ConfigError
-    from comity.steps.course.errors import (
+    from comity.steps.engines.table import Query, Table
+    from comity.steps.lifecycle.errors import (
         InputMissing,
         NodeUnavailable,
         ReadRefused,
@@ -22,13 +23,12 @@ if TYPE_CHECKING:
         StepRefused,
         WriteRefused,
     )
-    from comity.steps.engines.table import Query, Table
-    from comity.steps.pooling.asking import pool
+    from comity.steps.pooling.requester import pool
     from comity.steps.python_api.assets import Asset
     from comity.steps.python_api.step import Step, Version, step
     from comity.steps.storage.duckdb.store import DuckDB
     from comity.steps.storage.files.store import Files
-    from comity.steps.storage.port import WrittenFile
+    from comity.steps.storage.interfaces import WrittenFile
 
 __version__ = "0.6.0"
 
@@ -58,8 +58,8 @@ _MODULES = {
     "ConfigError": "protocol.errors",
     "DuckDB": "steps.storage.duckdb.store",
     "Files": "steps.storage.files.store",
-    "pool": "steps.pooling.asking",
-    "WrittenFile": "steps.storage.port",
+    "pool": "steps.pooling.requester",
+    "WrittenFile": "steps.storage.interfaces",
     **dict.fromkeys(("Query", "Table"), "steps.engines.table"),
     **dict.fromkeys(("Step", "Version", "step"), "steps.python_api.step"),
 }
@@ -82,7 +82,7 @@ if not TYPE_CHECKING:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         try:
-            module = importlib.import_module(f"{__name__}.{_MODULES.get(name, 'steps.course.errors')}")
+            module = importlib.import_module(f"{__name__}.{_MODULES.get(name, 'steps.lifecycle.errors')}")
         except ModuleNotFoundError as exc:
             raise ModuleNotFoundError(
                 f"comity.{name} requires {exc.name}. Install the `tables` extra from the same source as"

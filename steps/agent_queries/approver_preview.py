@@ -14,11 +14,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.look_forms import Look, LookPart, Stored
+from comity.node.client.result_preview_schemas import Look, LookPart, Stored
 from comity.node.client.runner_pipe import Done, RunnerSettings
 from comity.steps.agent_queries.sources import file_of
-from comity.steps.permits.masking import with_persons
-from comity.steps.permits.obligations import MIN_GROUP_ROWS, CountObligation
+from comity.steps.enforcement.masking import with_persons
+from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation
 from comity.steps.tables import csv_cells
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.open_file import PART_BYTES, OpenFile

@@ -15,8 +15,8 @@ from itertools import combinations
 from typing import Any
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import ListedValues, PermitValues, key_id
-from comity.protocol.deciding.replaced_values import (
+from comity.node.client.permit_values import ListedValues, PermitValues, key_id
+from comity.protocol.decision_inputs.masked_columns import (
     KEYS_DIFFER,
     Earlier,
     Replaced,
@@ -26,7 +26,7 @@ from comity.protocol.deciding.replaced_values import (
     lists_met,
     pseudonyms_in,
 )
-from comity.protocol.deciding.value_obligations import (
+from comity.protocol.decision_inputs.value_obligations import (
     CONDITIONS,
     LISTS,
     PSEUDONYM,
@@ -35,8 +35,8 @@ from comity.protocol.deciding.value_obligations import (
     columns_of,
     for_columns,
 )
-from comity.steps.permits.column_names import any_case, named, replaced_names
-from comity.steps.permits.masking import (
+from comity.steps.enforcement.column_names import any_case, named, replaced_names
+from comity.steps.enforcement.masking import (
     chosen_by_agent,
     has_pseudonyms,
     is_pseudonym,
@@ -44,7 +44,7 @@ from comity.steps.permits.masking import (
     pseudonyms_stay,
     texts_in,
 )
-from comity.steps.permits.obligations import changes_in
+from comity.steps.enforcement.obligations import changes_in
 from comity.steps.tables.arrow import BATCH_ROWS, Table, pa
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.parquet_reader import ParquetReader

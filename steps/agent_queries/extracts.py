@@ -12,9 +12,9 @@ from typing import Any, cast
 from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
 from comity.node.client.runner_pipe import Done, Opened, Permitted
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.deciding.extracts import source_of
-from comity.protocol.deciding.replaced_values import Replaced
-from comity.protocol.deciding.value_obligations import (
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.masked_columns import Replaced
+from comity.protocol.decision_inputs.value_obligations import (
     LISTS,
     PSEUDONYM,
     REPLACEMENTS,
@@ -24,19 +24,19 @@ from comity.protocol.deciding.value_obligations import (
 )
 from comity.protocol.errors import ComityError
 from comity.protocol.exchange.sealing import Heading
-from comity.protocol.writing.spelling import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import ExtractTable, Result, extract_table, still_to_meet
 from comity.steps.agent_queries.sources import Source, WantedPartition
-from comity.steps.course.asking import listed
-from comity.steps.course.course import Course
-from comity.steps.course.staged_output import StagedOutput
-from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.permits.column_names import any_case, as_permitted, named
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.column_names import any_case, as_permitted, named
+from comity.steps.enforcement.restriction import restricted
+from comity.steps.lifecycle.permit_requests import listed
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.node_access.retrying_client import PatientClient
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import MeasuredVersion, Slot
+from comity.steps.storage.interfaces import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.arrow import arrow_table, pa
 from comity.steps.tables.data_frames import PANDAS, concatenated

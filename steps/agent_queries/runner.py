@@ -33,7 +33,7 @@ from comity.node.client import (
     ReadAnswer,
     ReadForm,
 )
-from comity.node.client.look_forms import Look
+from comity.node.client.result_preview_schemas import Look
 from comity.node.client.runner_pipe import (
     Describe,
     Done,
@@ -45,7 +45,7 @@ from comity.node.client.runner_pipe import (
     RunnerSettings,
     sealed_extracts_folder,
 )
-from comity.node.subjects.subject_client import permit_values
+from comity.node.data_subjects.subject_client import permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result
@@ -53,9 +53,9 @@ from comity.steps.agent_queries.extracts import Extract, OnDiskError, UnreadErro
 from comity.steps.agent_queries.project_loading import Project
 from comity.steps.agent_queries.sources import Source, WantedPartition, sources_at
 from comity.steps.agent_queries.table_schema import types_of
-from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
-from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.lifecycle.errors import StepError
+from comity.steps.node_access.retrying_client import PatientClient
 from comity.steps.tables.formats import UnwritableError
 
 IDLE_S: Final = 600.0

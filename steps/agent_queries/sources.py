@@ -14,17 +14,17 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
-from comity.node.client.look_forms import Look, Stored
+from comity.node.client.result_preview_schemas import Look, Stored
 from comity.node.client.runner_pipe import Opened, RunnerSettings
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted
-from comity.protocol.writing.spelling import AssetName, assets_as_written, parts_of
-from comity.steps.course.reading import KeyOf
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written, parts_of
 from comity.steps.engines import table as engine_table
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.connections import Target
 from comity.steps.engines.reading import loaded_as
+from comity.steps.lifecycle.reading import KeyOf
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import (
     APART_FOLDER,
@@ -43,7 +43,7 @@ from comity.steps.storage.duckdb.connection import opened
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
-from comity.steps.storage.port import NO_KEY, UNBOUND, FileError, MeasuredVersion, Slot
+from comity.steps.storage.interfaces import NO_KEY, UNBOUND, FileError, MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in

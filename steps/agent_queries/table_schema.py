@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm
 from comity.node.client.runner_pipe import Described
-from comity.protocol.writing.identifiers import PRODUCTION
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ColumnTypes
 from comity.steps.agent_queries.sandbox_types import selection, type_shown
 from comity.steps.agent_queries.sources import Source, WantedPartition

@@ -14,7 +14,7 @@ from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.adapters.postgresql import PostgreSQL
 from comity.steps.engines.adapters.spark import Spark
-from comity.steps.engines.port import Engine
+from comity.steps.engines.engine_base import Engine
 
 WITH_DRIVER: Final = ("duckdb", "postgres")
 """The adapters whose driver Comity uses. Only there can it replace values, reduce a table, and load its rows."""

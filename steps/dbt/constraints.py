@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
-from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:

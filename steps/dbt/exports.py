@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.node.client.export_forms import ReturnedColumns
+from comity.node.client.export_schemas import ReturnedColumns
 from comity.steps.dbt.plan import BuiltModel, Plan, Results
+from comity.steps.enforcement.export_checks import require_no_findings
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_searched
 from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.exports import returned_by
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
-from comity.steps.permits.export_locks import require_no_findings
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, is_searched
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.export_forms import ReturnedColumns
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.permit_values import PermitValues
 from comity.node.sql_tracing.dbt_manifest import dbt_ancestors
 from comity.protocol.bodies.engine_media_types import AS_VIEW
-from comity.protocol.deciding.replaced_values import without_lists
+from comity.protocol.decision_inputs.masked_columns import without_lists
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import require_clean_query, returned_by_model
 from comity.steps.dbt.internals import Model
@@ -25,17 +25,17 @@ from comity.steps.dbt.lost_classes import require_classed_history, without_lost_
 from comity.steps.dbt.plan import BuiltModel, Plan, Results
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.dbt.restricting import Withheld, is_computed, narrow, require_supported
+from comity.steps.enforcement.checking import excess_of
+from comity.steps.enforcement.column_names import allowed_names, groups_for
+from comity.steps.enforcement.export_checks import require_list
+from comity.steps.enforcement.obligations import is_searched
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.exports import search_warnings
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.engines.restricting import without_small_groups
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.measurement import COARSE_NS, is_touched
-from comity.steps.permits.checking import excess_of
-from comity.steps.permits.column_names import allowed_names, groups_for
-from comity.steps.permits.export_locks import require_list
-from comity.steps.permits.obligations import is_searched
-from comity.steps.storage.port import UNBOUND
+from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
 
 

@@ -19,10 +19,10 @@ from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
 from typing import Any, Final, Protocol
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.adapters import WITH_DRIVER, engine_of
-from comity.steps.engines.port import LOWER, Engine
+from comity.steps.engines.engine_base import LOWER, Engine
 from comity.steps.storage.dataset_names import table_dataset
 
 VERSIONS: Final = ("1.9.3", "1.12")

@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 
 from comity.node.client import PermittedOutput, SourcesForm, TermForm
-from comity.node.client.export_forms import ReturnedColumns
-from comity.node.client.forms import DatasetForm
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.permit_values import PermitValues
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.errors import ConfigError
 
 

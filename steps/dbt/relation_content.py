@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import Final
 
 from comity.steps.engines.contents import measured
-from comity.steps.engines.port import Engine
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.engines.engine_base import Engine
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import UnhashableError
 
 ROWS_MAX: Final = 1_000_000

@@ -11,20 +11,20 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.dbt.constraints import require_constraints_met
-from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
-from comity.steps.engines.restricting import restrict_query, withheld_columns
-from comity.steps.permits.column_names import allowed_names, replaced_names
-from comity.steps.permits.export_locks import require_decided
-from comity.steps.permits.obligations import (
+from comity.steps.enforcement.column_names import allowed_names, replaced_names
+from comity.steps.enforcement.export_checks import require_decided
+from comity.steps.enforcement.obligations import (
     NOT_ENFORCEABLE,
     changes_values,
     count_obligations,
     counts_persons,
     needs_adapter,
 )
+from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.restricting import restrict_query, withheld_columns
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:

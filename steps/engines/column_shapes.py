@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape, ShapeType
-from comity.steps.engines.port import Engine, Kind
+from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape, ShapeType
+from comity.steps.engines.engine_base import Engine, Kind
 
 _AS_TEXTS: Final[dict[Kind, ShapeType]] = {
     "text": "text",

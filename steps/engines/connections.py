@@ -13,13 +13,13 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, TypeAlias, cast
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import parts_of, with_article
+from comity.protocol.serialization.name_escaping import parts_of, with_article
+from comity.steps.enforcement.column_names import as_permitted
 from comity.steps.engines import adapters
-from comity.steps.engines.port import Engine, EngineFailedError, EngineUnavailableError, Kind
+from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError, Kind
 from comity.steps.engines.table import ASSET_NAME, Name, Table
-from comity.steps.permits.column_names import as_permitted
 from comity.steps.tables.formats import unwritable
 
 PartitionFilter: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]

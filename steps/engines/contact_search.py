@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from comity.node.client.column_forms import ContactKind
-from comity.steps.engines.port import Engine
-from comity.steps.tables.contact_texts import ANY_CANDIDATE
+from comity.node.client.column_schemas import ContactKind
+from comity.steps.engines.engine_base import Engine
+from comity.steps.tables.contact_patterns import ANY_CANDIDATE
 
 
 def contacts_in(

@@ -11,25 +11,25 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type, is_in_engine, is_only_checked
-from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
-from comity.protocol.writing.encoding import pack
+from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.serialization.encoding import pack
+from comity.steps.enforcement.checking import Result, Rows
+from comity.steps.enforcement.column_names import as_permitted
+from comity.steps.enforcement.export_checks import Findings, columns_to_search, harmless_in
+from comity.steps.enforcement.nested_fields import NESTED, unrestrictable
+from comity.steps.enforcement.obligations import CountObligation, unfit
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contact_search import contacts_in
-from comity.steps.engines.port import Engine
+from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
-from comity.steps.permits.checking import Result, Rows
-from comity.steps.permits.column_names import as_permitted
-from comity.steps.permits.export_locks import Findings, columns_to_search, harmless_in
-from comity.steps.permits.nested_fields import NESTED, unrestrictable
-from comity.steps.permits.obligations import CountObligation, unfit
-from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.node.subjects.subject_index import Subjects
+    from comity.node.data_subjects.subject_index import Subjects
     from comity.steps.tables.arrow import Table
 
 _PARENT: Final = "_dlt_parent_id"

@@ -7,10 +7,10 @@ from collections.abc import Callable, Generator
 from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.node.client.export_forms import ReturnedColumns
-from comity.steps.engines.port import Engine
-from comity.steps.permits.export_locks import columns_to_search, name_of
-from comity.steps.permits.obligations import is_searched
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.steps.enforcement.export_checks import columns_to_search, name_of
+from comity.steps.enforcement.obligations import is_searched
+from comity.steps.engines.engine_base import Engine
 
 NoteColumns: TypeAlias = Callable[[ReturnedColumns], None]
 

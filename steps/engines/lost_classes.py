@@ -10,22 +10,22 @@ from dataclasses import replace
 from functools import cache
 
 from comity.node.client import PermittedOutput
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
 from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
 from comity.node.sql_tracing.sources import sql_sources
-from comity.protocol.deciding.column_classes import (
+from comity.protocol.decision_inputs.column_classes import (
     KEY_BYTES,
     PERSONAL,
     column_key,
     exempting_key,
     keys_of_name,
 )
-from comity.protocol.deciding.value_obligations import CONDITIONS
-from comity.protocol.writing.spelling import column_spelled
-from comity.steps.engines.port import Engine
-from comity.steps.permits.column_names import allowed_names, any_case, named, replaced_names
-from comity.steps.permits.export_locks import personal_kept, require_list
-from comity.steps.permits.obligations import changes_in, unfit
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS
+from comity.protocol.serialization.name_escaping import column_spelled
+from comity.steps.enforcement.column_names import allowed_names, any_case, named, replaced_names
+from comity.steps.enforcement.export_checks import personal_kept, require_list
+from comity.steps.enforcement.obligations import changes_in, unfit
+from comity.steps.engines.engine_base import Engine
 from comity.steps.tables.formats import unwritable
 
 

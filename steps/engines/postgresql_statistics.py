@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client import PermittedOutput
+from comity.steps.enforcement.nested_fields import unrestrictable
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.port import Engine, EngineFailedError
-from comity.steps.permits.nested_fields import unrestrictable
+from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.tables.formats import as_sentence
 
 LOCK_WAIT: Final = "10s"

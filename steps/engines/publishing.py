@@ -11,29 +11,29 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.steps.engines.connections import PartitionFilter, Target
-from comity.steps.engines.contents import EngineRows, measured, require_hashable
-from comity.steps.engines.exports import has_text, search_warnings
-from comity.steps.engines.port import Engine
-from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.engines.query_parsing import as_rows
-from comity.steps.engines.restricting import RestrictedQuery, restrict_query, withheld_report
-from comity.steps.engines.table import Name, Query
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, replaced_names
-from comity.steps.permits.export_locks import require_no_findings
-from comity.steps.permits.obligations import (
+from comity.steps.enforcement.checking import require_within
+from comity.steps.enforcement.column_names import allowed_names, any_case, as_permitted, replaced_names
+from comity.steps.enforcement.export_checks import require_no_findings
+from comity.steps.enforcement.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     needs_adapter,
     require_known,
     withholds,
 )
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.contents import EngineRows, measured, require_hashable
+from comity.steps.engines.engine_base import Engine
+from comity.steps.engines.exports import has_text, search_warnings
+from comity.steps.engines.postgresql_statistics import clear_statistics
+from comity.steps.engines.query_parsing import as_rows
+from comity.steps.engines.restricting import RestrictedQuery, restrict_query, withheld_report
+from comity.steps.engines.table import Name, Query
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import RestrictedTable
+    from comity.steps.enforcement.restriction import RestrictedTable
 
 _WHOLE = PermittedOutput("", "", "execute", [], all_columns=True)
 """Stands for the permit of an asset that no policy covers."""

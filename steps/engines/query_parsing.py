@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from comity.steps.engines.connections import Target
-from comity.steps.engines.port import Engine, EngineFailedError
+from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.table import PARTS_MAX, Name
 from comity.steps.tables.formats import UnwritableError, unwritable
 

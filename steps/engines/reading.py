@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import content_as
-from comity.steps.storage.port import UNBOUND, FileMissingError, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion
 
 
 def is_of_rows(media_type: str) -> bool:

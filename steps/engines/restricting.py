@@ -1,8 +1,8 @@
 """Applies a permit in SQL, in any engine: drops and masks columns, filters rows, and removes small groups.
 
-The result has the same rows as `permits/restriction.py` gives in memory.
+The result has the same rows as `enforcement/restriction.py` gives in memory.
 
-`permits/masking.py` decides about values, and the engine applies these functions in its own way. So no key and no
+`enforcement/masking.py` decides about values, and the engine applies these functions in its own way. So no key and no
 entry of a list stands in a statement. Only a permit with such obligations imports pandas and pyarrow.
 """
 
@@ -14,10 +14,9 @@ from functools import partial
 from typing import Final
 
 from comity.node.client import PermittedOutput, WithheldForm
-from comity.node.client.value_forms import PermitValues
-from comity.protocol.deciding.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
-from comity.steps.engines.port import Computed, Engine, new_name
-from comity.steps.permits.column_names import (
+from comity.node.client.permit_values import PermitValues
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change, columns_of
+from comity.steps.enforcement.column_names import (
     allowed_names,
     any_case,
     changes_for,
@@ -25,9 +24,9 @@ from comity.steps.permits.column_names import (
     named,
     require_columns,
 )
-from comity.steps.permits.export_locks import require_decided
-from comity.steps.permits.nested_fields import require_flat
-from comity.steps.permits.obligations import (
+from comity.steps.enforcement.export_checks import require_decided
+from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.obligations import (
     MIN_COUNT,
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
@@ -40,6 +39,7 @@ from comity.steps.permits.obligations import (
     too_many_passes,
     unfit,
 )
+from comity.steps.engines.engine_base import Computed, Engine, new_name
 from comity.steps.tables.formats import unwritable
 
 PASSES: Final = 8
@@ -155,7 +155,7 @@ def _require_real_values(
     Args:
         originals: for each obligation, the column of the rows that has the values from before it.
     """
-    from comity.steps.permits.masking import pseudonyms_stay
+    from comity.steps.enforcement.masking import pseudonyms_stay
 
     def pseudonyms_in(source: str, column: str) -> str:
         text = _if_pseudonym(engine, column)
@@ -239,7 +239,7 @@ def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
     """The person of each row, in one spelling. A whole number has only one."""
     if engine.kind(kind) == "whole":
         return Computed(_column(engine, name))
-    from comity.steps.permits.masking import persons
+    from comity.steps.enforcement.masking import persons
     from comity.steps.tables.arrow import shows_no_value
 
     if engine.example(rows, name) is None:
@@ -256,7 +256,7 @@ def _computed(engine: Engine, rows: str, kind: str, change: Change, values: Perm
     """Whether each row stays under a condition, or its new value under a replacement."""
     if change.code == FIXED and not change.how:
         return Computed(_without_value(_column(engine, change.column)))
-    from comity.steps.permits.masking import fixed_value, replaced, row_test
+    from comity.steps.enforcement.masking import fixed_value, replaced, row_test
     from comity.steps.tables.arrow import shows_no_value
     from comity.steps.tables.pandas_types import TEXTS
 
@@ -341,7 +341,7 @@ def _require_numbers(
     """Refuse counts that are not numbers. Engines differ in the texts and times that they take for a number."""
     for name in (obliged.column for obliged in obligations if obliged.code == MIN_COUNT):
         if (kind := engine.kind(types[name])) == "text":
-            from comity.steps.permits.restriction import numbers_in
+            from comity.steps.enforcement.restriction import numbers_in
             from comity.steps.tables.arrow import pa
 
             for values in engine.distinct(rows, name):

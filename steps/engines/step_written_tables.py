@@ -12,16 +12,11 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.steps.engines.connections import PartitionFilter, Target
-from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
-from comity.steps.engines.port import HAS_ROW_SECURITY, IS_VIEW, Engine
-from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.engines.table import Name
-from comity.steps.permits.checking import excess_of
-from comity.steps.permits.column_names import any_case, named
-from comity.steps.permits.export_locks import require_list
-from comity.steps.permits.nested_fields import NESTED, allowed_paths
-from comity.steps.permits.obligations import (
+from comity.steps.enforcement.checking import excess_of
+from comity.steps.enforcement.column_names import any_case, named
+from comity.steps.enforcement.export_checks import require_list
+from comity.steps.enforcement.nested_fields import NESTED, allowed_paths
+from comity.steps.enforcement.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     as_met,
@@ -31,7 +26,12 @@ from comity.steps.permits.obligations import (
     withheld_groups,
     withholds,
 )
-from comity.steps.storage.port import MeasuredVersion, with_older_rows
+from comity.steps.engines.connections import PartitionFilter, Target
+from comity.steps.engines.contents import EngineRows, children_of, measured, require_hashable
+from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, Engine
+from comity.steps.engines.postgresql_statistics import clear_statistics
+from comity.steps.engines.table import Name
+from comity.steps.storage.interfaces import MeasuredVersion, with_older_rows
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
 
 _KEPT: Final = (

@@ -8,7 +8,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.serialization.name_escaping import parts_of
 
 Name: TypeAlias = tuple[str, ...]
 """The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""

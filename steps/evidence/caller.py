@@ -26,7 +26,7 @@ from comity.steps.evidence.measurement import (
     measure_code,
     real_place,
 )
-from comity.steps.evidence.python_text import text_of
+from comity.steps.evidence.source_scanner import text_of
 from comity.steps.evidence.sources import Code, with_sources
 
 _LIBRARY: Final = sysconfig.get_path("stdlib")

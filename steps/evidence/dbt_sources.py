@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.code_files import text_digest
 
 PROJECT: Final = "dbt_project.yml"

@@ -21,9 +21,9 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Hardware, Quoted
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 from comity.steps.evidence.tpm import Tpm, read_by
 
 PROGRAM_S: Final = 60.0

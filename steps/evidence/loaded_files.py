@@ -28,7 +28,7 @@ from comity.steps.evidence.measurement import (
     own_distributions,
     real_place,
 )
-from comity.steps.evidence.python_text import FILE_BYTES_MAX, Text, text_of, text_of_cells
+from comity.steps.evidence.source_scanner import FILE_BYTES_MAX, Text, text_of, text_of_cells
 from comity.steps.tables.formats import UnwritableError
 
 AGAIN_S: Final = 1.0

@@ -27,8 +27,8 @@ from typing import Any, Final
 
 from comity.node.client import ContextForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.code_files import PYTHON_SUFFIX, code_files, text_digest, until_changed
 
 CODE_DOMAIN: Final = "comity code v1"

@@ -23,7 +23,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.evidence.code_files import SUFFIXES, code_files
 from comity.steps.evidence.loaded_files import is_installed
 from comity.steps.evidence.measurement import FILES_MAX, CodeMeasurement, code_root, module_files
-from comity.steps.evidence.python_text import Text, text_of
+from comity.steps.evidence.source_scanner import Text, text_of
 
 _INIT: Final = "/__init__.py"
 _DISCOVERS: Final = (

@@ -15,11 +15,11 @@ from typing import Final
 
 from comity.node.client import SourcesForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import parts_of
 from comity.steps.evidence.code_files import code_files
 from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
-from comity.steps.evidence.python_text import Text, strings_in, text_of
+from comity.steps.evidence.source_scanner import Text, strings_in, text_of
 from comity.steps.evidence.sources import Code
 from comity.steps.tables.formats import as_sentence
 

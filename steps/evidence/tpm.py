@@ -22,7 +22,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from comity.protocol.deciding.evidence import PCRS, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Hardware, Quoted
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import MEMBERS_MAX
 

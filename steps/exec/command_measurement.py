@@ -19,8 +19,8 @@ import msgspec
 
 from comity.node.client import ContextForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.code_files import text_digest
 from comity.steps.evidence.measurement import CodeMeasurement, hashed_files, measure_context
 

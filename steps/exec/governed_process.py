@@ -29,44 +29,44 @@ from comity.node.client import (
     StepForm,
     TermForm,
 )
-from comity.node.client.forms import StepOutcome
-from comity.node.client.version_answers import ExecReport, OutputState
-from comity.protocol.deciding.execution_modes import Way
-from comity.protocol.deciding.value_obligations import CONDITIONS
+from comity.node.client.step_schemas import StepOutcome
+from comity.node.client.version_responses import ExecReport, OutputState
+from comity.protocol.decision_inputs.execution_modes import Way
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_word
-from comity.protocol.writing.toml_document import TomlDocument
-from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepDeferred, StepError
-from comity.steps.course.exports import observe
-from comity.steps.course.staged_output import StagedOutput
-from comity.steps.course.versions import NewVersion
+from comity.protocol.serialization.name_escaping import asset_word
+from comity.protocol.serialization.toml_document import TomlDocument
+from comity.steps.enforcement.column_names import changes_of_columns
+from comity.steps.enforcement.export_checks import undecided_among
+from comity.steps.enforcement.obligations import require_met_by_work
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.child_processes import run_command
 from comity.steps.exec.command_measurement import ProcessMeasurement, measure_process, unreviewable
 from comity.steps.exec.intent_file import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import prepare_file, work_folder
+from comity.steps.lifecycle.errors import StepDeferred, StepError
+from comity.steps.lifecycle.exports import observe
+from comity.steps.lifecycle.permit_requests import GOES_AHEAD, WAIT_SLICE_S, decided
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.node_place import client_of, node_place
-from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
-from comity.steps.node_access.preview_choice import preview_of
-from comity.steps.permits.column_names import changes_of_columns
-from comity.steps.permits.export_locks import undecided_among
-from comity.steps.permits.obligations import require_met_by_work
+from comity.steps.node_access.node_location import client_of, node_place
+from comity.steps.node_access.preview_selection import preview_of
+from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_whole
 from comity.steps.storage.files.named_file import NamedFile, require_whole
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.port import FileError, FileMissingError, MeasuredVersion, Slot, WrittenFile
+from comity.steps.storage.interfaces import FileError, FileMissingError, MeasuredVersion, Slot, WrittenFile
 from comity.steps.storage.samples_and_previews import kept_in
 from comity.steps.tables.formats import FileFormatError, UnwritableError
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import RestrictedTable
+    from comity.steps.enforcement.restriction import RestrictedTable
 
 Say: TypeAlias = Callable[[str], None]
 

@@ -11,12 +11,12 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import has_member
-from comity.protocol.writing.toml_document import TomlDocument
+from comity.protocol.serialization.name_escaping import has_member
+from comity.protocol.serialization.toml_document import TomlDocument
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
 from comity.steps.storage.disk.local_paths import local_path, require_room
 from comity.steps.storage.files.named_file import NamedFile
-from comity.steps.storage.port import WrittenFile
+from comity.steps.storage.interfaces import WrittenFile
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
 from comity.steps.tables.formats import FORMATS, MEDIA_TYPES
 

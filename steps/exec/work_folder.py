@@ -19,12 +19,12 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.node.host.memory_folder import memory_folder
+from comity.node.os_utils.memory_folder import memory_folder
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile
 from comity.steps.storage.disk.locks import WriterLock, is_left
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 
 _WORK: Final = "work-"
 _LOCK: Final = "lock"

@@ -1,6 +1,6 @@
 """Tables of Delta and Iceberg, which the project's own code writes. A record binds the files of a snapshot.
 
-`port.py` is a snapshot with its digest, and `delta.py` and `iceberg.py` read one. `partitions.py` selects the rows of
+`snapshot.py` is a snapshot with its digest, and `delta.py` and `iceberg.py` read one. `partitions.py` selects the rows of
 a key. `writing.py` checks a table before and after a write, and `hidden_columns.py` what only its files show.
 `history.py` removes old snapshots, with `delta_history.py` and `iceberg_history.py`. `searching.py` searches the rest.
 Importing one of these modules imports pandas and pyarrow.
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from comity.steps.lakes.partitions import Where
-    from comity.steps.lakes.port import Lake
+    from comity.steps.lakes.snapshot import Lake
 
 _LIBRARIES: Final = ("deltalake", "pyiceberg")
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.steps.lakes.partitions import Where, fitting, partition_test
-from comity.steps.lakes.port import DataFile, Lake
+from comity.steps.lakes.snapshot import DataFile, Lake
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.parquet_reader import ParquetReader, microsecond_options

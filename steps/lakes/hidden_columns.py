@@ -9,13 +9,13 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from comity.node.client import PermittedOutput
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.lakes.port import FileColumn
-from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.column_names import allowed_names, any_case, changes_of_columns, named
-from comity.steps.permits.nested_fields import require_flat, unrestrictable
-from comity.steps.permits.obligations import NOT_ENFORCEABLE
-from comity.steps.permits.restriction import nested_columns
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, named
+from comity.steps.enforcement.nested_fields import require_flat, unrestrictable
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.enforcement.restriction import nested_columns
+from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.pandas_types import TEXTS

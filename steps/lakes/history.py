@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.lakes.port import Lake
+from comity.steps.lakes.snapshot import Lake
 from comity.steps.storage.exchange.object_versions import versions_in
 from comity.steps.tables.formats import pluralize
 

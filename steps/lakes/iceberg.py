@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import Any
 
 from comity.steps.lakes.partitions import Key, Where, fitting, meaning_of
-from comity.steps.lakes.port import FIELD_ID, DataFile, File, Lake, id_of
+from comity.steps.lakes.snapshot import FIELD_ID, DataFile, File, Lake, id_of
 from comity.steps.tables.arrow import Table, pa
 
 

@@ -7,12 +7,12 @@ from importlib import import_module
 from typing import Any
 
 from comity.node.client import PermittedOutput
-from comity.protocol.deciding.value_obligations import COARSER, FIXED, PSEUDONYM
-from comity.steps.permits.column_names import allowed_names, any_case, changes_of_columns, named
-from comity.steps.permits.original_types import arranged
+from comity.protocol.decision_inputs.value_obligations import COARSER, FIXED, PSEUDONYM
+from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, named
+from comity.steps.enforcement.original_types import arranged
 from comity.steps.tables.arrow import is_query, is_reader, pa, pd, shows_no_value
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.seen_tables import columns_in
+from comity.steps.tables.table_inspection import columns_in
 
 
 def misfit(schema: Any, permitted: PermittedOutput) -> str:

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.deciding.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.steps.enforcement.column_names import allowed_names, any_case, changes_of_columns, replaced_names
 from comity.steps.lakes.hidden_columns import beyond_permit
 from comity.steps.lakes.history import History, Progress
-from comity.steps.lakes.port import FileColumn
-from comity.steps.permits.column_names import allowed_names, any_case, changes_of_columns, replaced_names
+from comity.steps.lakes.snapshot import FileColumn
 from comity.steps.tables.arrow import pa
 
 _WITHOUT_ROWS: Final = re.compile(

@@ -15,20 +15,14 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
-from comity.node.client.value_forms import PermitValues
-from comity.protocol.deciding.replaced_values import KEYS_DIFFER
-from comity.protocol.deciding.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepError, WriteRefused, unanswered
-from comity.steps.lakes.hidden_columns import beyond_permit
-from comity.steps.lakes.partitions import Where, rows_inside
-from comity.steps.lakes.port import DataFile, FileColumn, Hashes, Lake
-from comity.steps.lakes.schema_fitting import fitted, misfit
-from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.column_names import allowed_names, any_case, groups_for, named, replaced_names
-from comity.steps.permits.export_locks import columns_to_search
-from comity.steps.permits.masking import meets
-from comity.steps.permits.obligations import (
+from comity.node.client.permit_values import PermitValues
+from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
+from comity.protocol.decision_inputs.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
+from comity.steps.enforcement.checking import require_within, result_in
+from comity.steps.enforcement.column_names import allowed_names, any_case, groups_for, named, replaced_names
+from comity.steps.enforcement.export_checks import columns_to_search
+from comity.steps.enforcement.masking import meets
+from comity.steps.enforcement.obligations import (
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
     as_met,
@@ -39,15 +33,21 @@ from comity.steps.permits.obligations import (
     limits,
     withheld_groups,
 )
-from comity.steps.permits.restriction import RestrictedTable
+from comity.steps.enforcement.restriction import RestrictedTable
+from comity.steps.lakes.hidden_columns import beyond_permit
+from comity.steps.lakes.partitions import Where, rows_inside
+from comity.steps.lakes.schema_fitting import fitted, misfit
+from comity.steps.lakes.snapshot import DataFile, FileColumn, Hashes, Lake
+from comity.steps.lifecycle.errors import StepError, WriteRefused, unanswered
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.port import UNBOUND, MeasuredVersion, with_older_rows
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, with_older_rows
 from comity.steps.tables.arrow import is_query, is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, pluralize, unwritable
-from comity.steps.tables.seen_tables import SeenTable, seen_in
+from comity.steps.tables.table_inspection import SeenTable, seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""

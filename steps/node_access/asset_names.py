@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 
 from comity.node.client import TermForm
-from comity.protocol.writing.identifiers import AssetId
-from comity.protocol.writing.spelling import AssetName, asset_spelled, has_member
+from comity.protocol.serialization.identifiers import AssetId
+from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, has_member
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
-from comity.steps.storage.port import words_of
+from comity.steps.storage.interfaces import words_of
 
 _SHOWN_MAX: Final = 80
 _SOMEBODY: Final = "a.example"

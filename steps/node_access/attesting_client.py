@@ -19,10 +19,10 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
-from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
-from comity.protocol.deciding.evidence import binding_of, output_statement
+from comity.node.client.evidence_schemas import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
+from comity.protocol.decision_inputs.evidence import binding_of, output_statement
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 
 if TYPE_CHECKING:
     from nacl.signing import SigningKey

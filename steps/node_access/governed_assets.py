@@ -20,10 +20,10 @@ from comity.node.client import NodeClient, NodeError, WorkerAccess
 from comity.node.client.audit_mode_file import EVERYTHING, Observed, read_observed
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import asset_spelled, has_member
-from comity.steps.node_access.node_place import NodePlace, client_of
-from comity.steps.node_access.patient_client import PatientClient
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import asset_spelled, has_member
+from comity.steps.node_access.node_location import NodePlace, client_of
+from comity.steps.node_access.retrying_client import PatientClient
 
 GOVERNED_FILE: Final = "governed.json"
 """File in the node's home. The node writes it when it starts and when policy changes."""

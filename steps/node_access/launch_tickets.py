@@ -17,8 +17,8 @@ from typing import Final
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.steps.node_access.node_place import NodePlace
-from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
+from comity.steps.node_access.node_location import NodePlace
+from comity.steps.node_access.preview_selection import PREVIEW, preview_of, require_filled
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
 """Environment variable: the path to a launch ticket that authorizes the runs in this process."""

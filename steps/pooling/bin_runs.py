@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from comity.protocol.pooling.figures import Bins, Count
+from comity.protocol.pooling.aggregates import Bins, Count
 from comity.steps.pooling.layers import Array, Cells, np
 from comity.steps.pooling.measures import Measure
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from comity.protocol.pooling.figures import ANSWER_BYTES_MAX, PARTS_MAX, Figure, Group, Plan, QuestionError
+from comity.protocol.pooling.aggregates import ANSWER_BYTES_MAX, PARTS_MAX, Figure, Group, Plan, QuestionError
 from comity.protocol.pooling.table_one import grouping_of, groupings, totals_of
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.group_and_filter_sql import group_of, key_or_measure, suggestion, where_of

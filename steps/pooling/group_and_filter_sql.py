@@ -19,7 +19,7 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Final
 
-from comity.protocol.pooling.figures import Group, QuestionError
+from comity.protocol.pooling.aggregates import Group, QuestionError
 from comity.protocol.pooling.terms import Column, ColumnType, Terms
 from comity.steps.pooling.sql_tree import COMPARISONS, NULL, NUMBER, TRUE, Node
 from comity.steps.tables.duckdb_types import literal, quoted

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from comity.protocol.pooling.figures import Cause
+from comity.protocol.pooling.aggregates import Cause
 
 np: Any = importlib.import_module("numpy")
 Array: TypeAlias = Any

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.deciding.value_obligations import WITHOUT_LISTED
+from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 from comity.protocol.errors import ConfigError
-from comity.steps.permits.column_names import changes_of_columns
-from comity.steps.permits.masking import persons, row_test
+from comity.steps.enforcement.column_names import changes_of_columns
+from comity.steps.enforcement.masking import persons, row_test
 from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.pandas_types import decoded, pa, pc
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, written_table
-from comity.steps.tables.csv_normalizing import NOTHING, NUMBERS, uniform_csv
+from comity.steps.tables.csv_normalization import NOTHING, NUMBERS, uniform_csv
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import pc, schema_metadata
 

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import LEAST_GROUP, Column, ColumnType, Terms
-from comity.protocol.writing.toml_document import nearest
-from comity.protocol.writing.toml_values import quote
-from comity.steps.pooling.fitting import as_text, fit
+from comity.protocol.serialization.toml_document import nearest
+from comity.protocol.serialization.toml_values import quote
+from comity.steps.pooling.column_conversion import as_text, fit
 from comity.steps.tables.csv_cells import any_matches
 from comity.steps.tables.pandas_types import pa, pc
 

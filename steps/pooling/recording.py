@@ -8,16 +8,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from comity.node.client import OutputForm, PermittedOutput, TermForm
-from comity.node.client.forms import ColumnNoteForm
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
+from comity.node.client.step_schemas import ColumnNoteForm
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
-from comity.protocol.pooling.figures import PADDED_SIZE, Plan
+from comity.protocol.pooling.aggregates import PADDED_SIZE, Plan
 from comity.protocol.pooling.files import FiguresFile
-from comity.steps.course.asking import listed
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepRefused
+from comity.steps.lifecycle.errors import StepRefused
+from comity.steps.lifecycle.permit_requests import listed
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.storage.disk.sealed_files import sealing
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.storage.interfaces import MeasuredVersion
 
 COUNTS: Final = "counts"
 """The column that figures have even if the question names none."""

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from comity.steps.pooling.layers import Array, Kind, Layer, np, unpacked
-from comity.steps.pooling.memory import Memory
 from comity.steps.pooling.relations import collect_columns
+from comity.steps.pooling.response_history import Memory
 from comity.steps.pooling.site_table import SiteTable
 from comity.steps.pooling.span_cache import Context, Spans
 

@@ -24,8 +24,8 @@ import duckdb
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.answer_checks import bare_keys
-from comity.protocol.pooling.figure_tables import (
+from comity.protocol.pooling.aggregates import Answer, QuestionError
+from comity.protocol.pooling.display_tables import (
     NO_VALUE,
     QUANTILES_NOTE,
     WITHHELD,
@@ -35,7 +35,6 @@ from comity.protocol.pooling.figure_tables import (
     paper_table,
     range_text,
 )
-from comity.protocol.pooling.figures import Answer, QuestionError
 from comity.protocol.pooling.merging import (
     Pooled,
     PooledBins,
@@ -45,9 +44,10 @@ from comity.protocol.pooling.merging import (
     quantile_bounds,
     quotient,
 )
+from comity.protocol.pooling.response_validation import bare_keys
 from comity.protocol.pooling.table_one import TableOne
 from comity.protocol.pooling.terms import Column
-from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.serialization.name_escaping import column_spelled
 from comity.steps.pooling.compiler import CompiledQuestion, Statistic
 from comity.steps.pooling.group_and_filter_sql import key_or_measure
 from comity.steps.pooling.result_sql import Ranges, known_sql, value_sql

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.steps.pooling.fitting import as_text, without_placeholders
+from comity.steps.pooling.column_conversion import as_text, without_placeholders
 from comity.steps.pooling.layers import Array, mixed, ranks_in, starts_of
 from comity.steps.tables.pandas_types import decoded, pa, pc, pd
 

@@ -38,30 +38,30 @@ from comity.node.client.runner_pipe import (
     Remember,
     RunnerSettings,
 )
-from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.decision_inputs.extracts import extract_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.pooling.figures import PADDED_SIZE, QuestionError
+from comity.protocol.pooling.aggregates import PADDED_SIZE, QuestionError
 from comity.protocol.pooling.records import ANSWER_TYPE, EXTRACT_TYPE, ORCHESTRATOR
-from comity.protocol.writing.identifiers import member_of
+from comity.protocol.serialization.identifiers import member_of
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.runner import Runner, main
-from comity.steps.course import asking
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepError, StepRefused
-from comity.steps.permits.column_names import any_case, as_permitted
+from comity.steps.enforcement.column_names import any_case, as_permitted
+from comity.steps.lifecycle import permit_requests
+from comity.steps.lifecycle.errors import StepError, StepRefused
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.pooling import recording
-from comity.steps.pooling.checks import draft_answer, in_fifth_edition
+from comity.steps.pooling.column_conversion import read_offered
 from comity.steps.pooling.compiler import compile_question
-from comity.steps.pooling.fitting import read_offered
+from comity.steps.pooling.disclosure_checks import draft_answer, in_fifth_edition
 from comity.steps.pooling.layers import GROUPS, PERSONS
 from comity.steps.pooling.leading_zeros import require_same_zeros
-from comity.steps.pooling.memory import Memory
-from comity.steps.pooling.offer_notes import describe_risks
+from comity.steps.pooling.offer_warnings import describe_risks
+from comity.steps.pooling.response_history import Memory
 from comity.steps.pooling.site_table import Cut, SiteTable, digest_of
 from comity.steps.pooling.spans import FIGURES_MAX
-from comity.steps.pooling.zoned_days import require_zone
+from comity.steps.pooling.time_zones import require_zone
 from comity.steps.storage.disk.asset_folder import actuation_beside
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import whole
 
@@ -258,17 +258,22 @@ class SiteRunner(Runner):
             inputs=inputs,
             context=self._context,
             together=True,
-            wait_s=asking.FIRST_WAIT_S,
+            wait_s=permit_requests.FIRST_WAIT_S,
         )
         answer = self._client.submit_step(step)
-        if answer.outcome in asking.UNDECIDED and not answer.needs:
-            answer = self._client.step(answer.intent, asking.WAIT_SLICE_S)
-        if answer.outcome not in asking.GOES_AHEAD:
-            raise asking.not_permitted(
-                step.step, answer, asking.FIRST_WAIT_S, "It can continue once that requirement is met."
+        if answer.outcome in permit_requests.UNDECIDED and not answer.needs:
+            answer = self._client.step(answer.intent, permit_requests.WAIT_SLICE_S)
+        if answer.outcome not in permit_requests.GOES_AHEAD:
+            raise permit_requests.not_permitted(
+                step.step,
+                answer,
+                permit_requests.FIRST_WAIT_S,
+                "It can continue once that requirement is met.",
             )
         if causes := [cause for output in answer.left_out for cause in output.causes]:
-            raise StepRefused(f"Step {step.step} was refused: {asking.listed(causes)}.", causes, answer)
+            raise StepRefused(
+                f"Step {step.step} was refused: {permit_requests.listed(causes)}.", causes, answer
+            )
         assets = {output.asset for output in step.outputs}
         course = Course(self._client, step, answer, copied_from=assets, sealable=assets)
         for asset in assets - {_extract_name(data)}:

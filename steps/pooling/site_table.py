@@ -16,16 +16,16 @@ import duckdb
 import msgspec
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import GROUPS_MAX, Plan, QuestionError
+from comity.protocol.pooling.aggregates import GROUPS_MAX, Plan, QuestionError
 from comity.protocol.pooling.terms import Terms
-from comity.steps.pooling.fitting import FittedColumns, fit, site_name
+from comity.steps.pooling.column_conversion import FittedColumns, fit, site_name
 from comity.steps.pooling.layers import Array, Cells, mixed, np
 from comity.steps.pooling.measures import Measure
-from comity.steps.pooling.memory import Memory, NumberedVersion, Numbering
 from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.pooling.relations import NumericColumn, RelationFinder
+from comity.steps.pooling.response_history import Memory, NumberedVersion, Numbering
 from comity.steps.pooling.row_numbers import value_hashes
-from comity.steps.pooling.zoned_days import other_days, zone_used
+from comity.steps.pooling.time_zones import other_days, zone_used
 from comity.steps.tables.arrow import Table, without_views
 from comity.steps.tables.duckdb_types import quoted
 from comity.steps.tables.pandas_types import pa, pc, pd

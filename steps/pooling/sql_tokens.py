@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
-from comity.protocol.pooling.figures import QuestionError
+from comity.protocol.pooling.aggregates import QuestionError
 
 NESTING_MAX: Final = 12
 """Brackets and CASE within each other. The parser needs some thirty frames of the stack for each."""

@@ -11,7 +11,7 @@ from sqlglot.dialects.duckdb import DuckDB
 from sqlglot.errors import ParseError, TokenError
 from sqlglot.tokens import Token, TokenType  # pyright: ignore[reportPrivateImportUsage]
 
-from comity.protocol.pooling.figures import QuestionError
+from comity.protocol.pooling.aggregates import QuestionError
 from comity.protocol.pooling.records import QUESTION_CHARS_MAX
 from comity.steps.pooling.sql_tokens import CALL, EXAMPLE, ONE_TABLE, TOO_DEEP, plain_tokens, selected_texts
 

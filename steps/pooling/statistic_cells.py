@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from comity.protocol.pooling.answer_checks import GroupValues
 from comity.protocol.pooling.intervals import common_ends, intervals
 from comity.protocol.pooling.merging import Pooled, PooledBins, PooledCell, PooledCount, PooledRow, PooledSum
+from comity.protocol.pooling.response_validation import GroupValues
 from comity.protocol.pooling.table_one import count_of, share_of, within
 from comity.steps.pooling.compiler import CompiledQuestion, Statistic
 from comity.steps.pooling.group_and_filter_sql import key_or_measure

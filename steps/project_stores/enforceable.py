@@ -14,14 +14,14 @@ from types import NoneType
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepAnswer
-from comity.protocol.writing.spelling import with_article
-from comity.steps.permits.column_names import any_case, named
-from comity.steps.permits.obligations import NAMED_MAX, withholds
-from comity.steps.project_stores.kept_content import DATA, DataPlace
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.enforcement.column_names import any_case, named
+from comity.steps.enforcement.obligations import NAMED_MAX, withholds
+from comity.steps.project_stores.stored_content import DATA, DataPlace
 from comity.steps.tables.formats import as_sentence, is_spark_frame
 
 if TYPE_CHECKING:
-    from comity.steps.permits.restriction import RestrictedTable
+    from comity.steps.enforcement.restriction import RestrictedTable
 
 NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
@@ -122,7 +122,7 @@ class OutputUnderPermit:
                 " with comity.Table."
             )
         else:
-            from comity.steps.permits.original_types import can_keep, no_restriction_of
+            from comity.steps.enforcement.original_types import can_keep, no_restriction_of
 
             why = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or why
         return why and f"The permit allows only part of {self.permitted.asset} to be written. {why}"

@@ -10,26 +10,26 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from comity.node.client import PermittedOutput
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
 from comity.protocol.bodies.engine_media_types import engine_type
-from comity.protocol.deciding.value_obligations import FIXED, PSEUDONYM, Change
+from comity.protocol.decision_inputs.value_obligations import FIXED, PSEUDONYM, Change
+from comity.steps.enforcement.checking import require_within
+from comity.steps.enforcement.column_names import allowed_names, any_case, filtering_names
+from comity.steps.enforcement.export_checks import require_no_findings
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, require_known, withholds
 from comity.steps.engines.adapters.spark import Spark, free
 from comity.steps.engines.connections import PartitionFilter, Target
 from comity.steps.engines.contents import EngineRows, measured
+from comity.steps.engines.engine_base import Function
 from comity.steps.engines.exports import has_text
-from comity.steps.engines.port import Function
 from comity.steps.engines.restricting import restrict_query, withheld_report
 from comity.steps.engines.table import Query, Table
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.column_names import allowed_names, any_case, filtering_names
-from comity.steps.permits.export_locks import require_no_findings
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
-from comity.steps.storage.port import UNBOUND, MeasuredVersion
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.subjects.subject_index import Subjects
-    from comity.steps.permits.restriction import RestrictedTable
+    from comity.node.data_subjects.subject_index import Subjects
+    from comity.steps.enforcement.restriction import RestrictedTable
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class FrameRows(EngineRows):
 
     def meets(self, change: Change, values: PermitValues, tested: Function = lambda some: some) -> bool:
         """As `Result.meets`. `tested` may give the values in another type."""
-        from comity.steps.permits.masking import meets
+        from comity.steps.enforcement.masking import meets
         from comity.steps.tables.arrow import pa
 
         if change.code == PSEUDONYM or (change.code == FIXED and not change.how):

@@ -16,16 +16,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.value_forms import PermitValues
-from comity.node.subjects.subject_index import subject_text
+from comity.node.client.permit_values import PermitValues
+from comity.node.data_subjects.subject_index import subject_text
 from comity.protocol.bodies.engine_media_types import is_in_engine
-from comity.protocol.deciding.value_obligations import CONDITIONS, REPLACEMENTS, Change
-from comity.protocol.writing.spelling import with_article
-from comity.steps.permits.checking import Result, require_within
-from comity.steps.permits.column_names import allowed_names, any_case, as_permitted, filtering_names, named
-from comity.steps.permits.export_locks import Findings, columns_to_search
-from comity.steps.permits.masking import meets
-from comity.steps.permits.obligations import (
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS, REPLACEMENTS, Change
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.enforcement.checking import Result, require_within
+from comity.steps.enforcement.column_names import (
+    allowed_names,
+    any_case,
+    as_permitted,
+    filtering_names,
+    named,
+)
+from comity.steps.enforcement.export_checks import Findings, columns_to_search
+from comity.steps.enforcement.masking import meets
+from comity.steps.enforcement.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     CountObligation,
@@ -33,18 +39,18 @@ from comity.steps.permits.obligations import (
     require_alike,
     withholds,
 )
-from comity.steps.permits.original_types import arranged
-from comity.steps.permits.restriction import nested_columns, restricted
+from comity.steps.enforcement.original_types import arranged
+from comity.steps.enforcement.restriction import nested_columns, restricted
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
-from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
 from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns
-from comity.steps.storage.port import UNBOUND, MeasuredVersion
+from comity.steps.project_stores.stored_content import DataPlace, KeptTable, data_at, declared_content
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.pandas_types import TEXTS
-from comity.steps.tables.seen_tables import SeenTable, columns_in, seen_in
+from comity.steps.tables.table_inspection import SeenTable, columns_in, seen_in
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""

@@ -10,14 +10,14 @@ from typing import Any, Final, Literal, TypeAlias
 
 from comity.node.client import ColumnNoteForm
 from comity.protocol.errors import ConfigError
+from comity.steps.enforcement.column_names import named
 from comity.steps.engines.table import Table
 from comity.steps.node_access.asset_names import name_problem
-from comity.steps.node_access.preview_choice import require_filled
-from comity.steps.permits.column_names import named
+from comity.steps.node_access.preview_selection import require_filled
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS
 

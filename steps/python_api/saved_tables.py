@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from comity.steps.course.course import Course
-from comity.steps.course.saved_output import SavedOutput
-from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.checking import require_within, result_in
+from comity.steps.enforcement.restriction import restricted
+from comity.steps.lifecycle.saved_output import SavedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
 from comity.steps.project_stores import spark_frames
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import distinct_values, narrowed
 from comity.steps.python_api.assets import Asset
-from comity.steps.storage.port import MeasuredVersion
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.batches import whole
 from comity.steps.tables.data_frames import in_kind, kind_of, own_copy
 from comity.steps.tables.formats import is_batch_frame

@@ -14,13 +14,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
-from comity.node.client.export_signs import sign_of_leaving
+from comity.node.client.export_detection import sign_of_leaving
 from comity.node.client.local_node import OUTSIDE, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.protocol.errors import ConfigError
-from comity.steps.course import asking
-from comity.steps.course.course import Course
-from comity.steps.course.errors import (
+from comity.steps.enforcement.column_names import replaced_names
+from comity.steps.evidence.caller import measure_running, with_source
+from comity.steps.evidence.direct_writes import own_writes_in_block
+from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
+from comity.steps.lifecycle import permit_requests
+from comity.steps.lifecycle.errors import (
     ReadRefused,
     StepError,
     StepRefused,
@@ -30,29 +33,26 @@ from comity.steps.course.errors import (
     unavailable,
     unusable,
 )
-from comity.steps.course.exports import observe
-from comity.steps.course.saved_output import noting_append
-from comity.steps.course.versions import NewVersion
-from comity.steps.course.withheld_messages import withheld_sentences
-from comity.steps.evidence.caller import measure_running, with_source
-from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
-from comity.steps.evidence.own_writes import own_writes_in_block
+from comity.steps.lifecycle.exports import observe
+from comity.steps.lifecycle.saved_output import noting_append
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.lifecycle.withheld_messages import withheld_sentences
 from comity.steps.node_access.asset_names import file_problem, foreign_output_causes, name_problem
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import TicketFacts, authority, encoded_ticket, who_asks
-from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
-from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
-from comity.steps.permits.column_names import replaced_names
+from comity.steps.node_access.node_location import NodePlace, chosen_place, client_of
+from comity.steps.node_access.retrying_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
-from comity.steps.python_api.place_base import Place
-from comity.steps.python_api.places import FromWriter, places_of
+from comity.steps.python_api.location_base import Place
+from comity.steps.python_api.locations import FromWriter, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, published_by, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import FileError, FileMissingError, StoredVersion
+from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion
 from comity.steps.tables.data_frames import PANDAS, WantedTableType, kept_in_memory
 from comity.steps.tables.formats import as_sentence, is_spark_frame
-from comity.steps.tables.seen_tables import columns_in
+from comity.steps.tables.table_inspection import columns_in
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -140,7 +140,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         InputMissing: An input hasn't been written yet.
         NodeUnavailable: The node didn't respond.
     """
-    asking.require_wait(wait_max_s)
+    permit_requests.require_wait(wait_max_s)
     require_texts("purpose, name, job, run, and revision", [purpose, name, job, run or "", revision])
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_running(caller, code_root)
@@ -480,7 +480,7 @@ def _governed(
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
             # The permit is for the other outputs, and a block cannot leave one out.
             raise StepRefused(
-                f"Step {form.step} was refused: {asking.listed(causes)}.", causes, course.answer
+                f"Step {form.step} was refused: {permit_requests.listed(causes)}.", causes, course.answer
             )
         permitted = course.all_permitted()
         for place in outputs:
@@ -522,12 +522,15 @@ def _permitted_course(
     form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float, places: Sequence[Place]
 ) -> Course:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
-    began, wait_s = time.monotonic(), min(wait_max_s, asking.WAIT_SLICE_S) or asking.FIRST_WAIT_S
+    began, wait_s = (
+        time.monotonic(),
+        min(wait_max_s, permit_requests.WAIT_SLICE_S) or permit_requests.FIRST_WAIT_S,
+    )
     form = replace(form, context=measure_context(code), wait_s=wait_s)
 
     def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
         text = "Comity: Step %s is waiting up to %.0f s for %s (intent %s)."
-        log.warning(text, form.step, left_s, needs, answer.intent[: asking.INTENT_SHOWN])
+        log.warning(text, form.step, left_s, needs, answer.intent[: permit_requests.INTENT_SHOWN])
 
     if isinstance(node, LocalNode) and not is_listening(node.home):
         log.warning("Comity: %s", node.in_words())
@@ -548,13 +551,13 @@ def _permitted_course(
         if problem:
             raise ConfigError(f"Cannot use {asset.file} for {asset.slot.words()}: {problem}")
     if causes := foreign_output_causes([output.asset for output in form.outputs], governed):
-        raise StepRefused(f"Step {form.step} was refused: {asking.listed(causes)}.", causes)
+        raise StepRefused(f"Step {form.step} was refused: {permit_requests.listed(causes)}.", causes)
     try:
-        answer = asking.decided(client, form, wait_max_s, tell, code.root)
+        answer = permit_requests.decided(client, form, wait_max_s, tell, code.root)
     except NodeError as exc:
-        raise asking.not_asked(form.step, exc) from exc
-    if answer.outcome not in asking.GOES_AHEAD:
-        raise asking.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
+        raise permit_requests.not_asked(form.step, exc) from exc
+    if answer.outcome not in permit_requests.GOES_AHEAD:
+        raise permit_requests.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
     return Course(client, form, answer, code, wait_max_s=wait_max_s)
 
 

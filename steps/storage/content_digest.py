@@ -14,8 +14,8 @@ from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from typing import Any, Final, cast
 
-from comity.protocol.writing.spelling import with_article
-from comity.steps.storage.port import MeasuredVersion
+from comity.protocol.serialization.name_escaping import with_article
+from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
 from comity.steps.tables.formats import UnhashableError, is_table

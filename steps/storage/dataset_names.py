@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 
 
 def file_dataset(path: object) -> DatasetForm | None:

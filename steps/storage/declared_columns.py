@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.steps.permits.checking import Result
+from comity.steps.enforcement.checking import Result
 from comity.steps.tables.formats import pluralize, unwritable
 
 if TYPE_CHECKING:
-    from comity.node.subjects.subject_index import Subjects
+    from comity.node.data_subjects.subject_index import Subjects
     from comity.steps.tables.column_checks import Window
 
 

@@ -14,7 +14,7 @@ from comity.protocol.errors import DecodeError
 
 if TYPE_CHECKING:
     from comity.protocol.bodies.execution import Actuation
-    from comity.protocol.writing.envelope import Header
+    from comity.protocol.serialization.envelope import Header
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +56,8 @@ def actuation_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     # A step with a store of its project reads no sidecar, and need not load the forms of all records.
     from comity.protocol.bodies.execution import Actuation
     from comity.protocol.exchange.sidecar import decode_sidecar
-    from comity.protocol.writing.body_decoding import decode_body
-    from comity.protocol.writing.envelope import decode_record
+    from comity.protocol.serialization.body_decoding import decode_body
+    from comity.protocol.serialization.envelope import decode_record
 
     try:
         decoded = decode_sidecar(sidecar)

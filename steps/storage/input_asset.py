@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
-from comity.steps.storage.port import (
+from comity.steps.storage.interfaces import (
     LAKE_TABLE,
     FileError,
     FileMissingError,

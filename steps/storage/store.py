@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName
-from comity.steps.permits.obligations import require_known
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.enforcement.obligations import require_known
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.port import FileError, Slot, Storage, StoredVersion, portions
+from comity.steps.storage.interfaces import FileError, Slot, Storage, StoredVersion, portions
 from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
-from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.serialization.name_escaping import column_spelled
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
 from comity.steps.tables.formats import (

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.column_forms import FINDINGS_MAX
+from comity.node.client.column_schemas import FINDINGS_MAX
 from comity.steps.tables.text_bytes import TextBytes
 
 _LAYOUTS: Final = (

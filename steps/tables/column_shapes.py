@@ -12,13 +12,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.column_forms import LABELS_MAX, SHAPE_ROWS, ColumnShape, ShapeType
+from comity.node.client.column_schemas import LABELS_MAX, SHAPE_ROWS, ColumnShape, ShapeType
 from comity.steps.tables.arrow import is_reader, pa, pc, without_views
 from comity.steps.tables.column_values import Column, columns_computed, columns_in_memory
 from comity.steps.tables.contact_values import kind_in
-from comity.steps.tables.label_guesses import resemblance
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.seen_tables import columns_in
+from comity.steps.tables.pii_heuristics import resemblance
+from comity.steps.tables.table_inspection import columns_in
 
 _UUID: Final = pa.binary(16)
 _LABEL_CHARS_MAX: Final = 500

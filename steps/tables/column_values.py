@@ -20,7 +20,7 @@ from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, in_kind, ki
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import is_batch_frame, is_spark, is_table, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.seen_tables import SeenTable, array_of, columns_in, is_columnar
+from comity.steps.tables.table_inspection import SeenTable, array_of, columns_in, is_columnar
 
 ENGINE_ROWS: Final = 100_000
 """Rows of an output in a database or in Spark that are fetched to be compared. Such a table may have billions."""

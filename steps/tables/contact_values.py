@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client.column_forms import FINDINGS_MAX, ContactKind
+from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
 from comity.steps.tables.arrow import pa, pc, shows_no_value
 from comity.steps.tables.card_numbers import CardNumbers
 from comity.steps.tables.column_values import (
@@ -27,7 +27,7 @@ from comity.steps.tables.column_values import (
     sample_of,
     spelled,
 )
-from comity.steps.tables.contact_texts import (
+from comity.steps.tables.contact_patterns import (
     ANY_CANDIDATE,
     CANDIDATES,
     FINDERS,

@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from comity.protocol.writing.encoding import pack
+from comity.protocol.serialization.encoding import pack
 from comity.steps.tables.arrow import Table, pa, shows_no_value
 from comity.steps.tables.batches import even_batches
 from comity.steps.tables.formats import unwritable

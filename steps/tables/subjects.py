@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from comity.node.subjects.subject_index import SUBJECTS_MAX, Subjects, subject_text
+from comity.node.data_subjects.subject_index import SUBJECTS_MAX, Subjects, subject_text
 from comity.steps.tables.arrow import Table, shows_no_value
 from comity.steps.tables.formats import unwritable
 

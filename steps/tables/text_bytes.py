@@ -10,7 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables.arrow import pa, pc
-from comity.steps.tables.contact_texts import (
+from comity.steps.tables.contact_patterns import (
     IBAN_LABELS,
     ROW_SEPARATOR,
     UNICODE_HYPHENS,

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from comity.node.client.audit_mode_file import read_observed
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS
 from example_project import definitions

@@ -27,7 +27,7 @@ from comity.node.dev.lifeline import lifeline_command
 from comity.node.dev.processes import end_processes, start_process
 from comity.node.launching.dagster_webserver import Launch
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
-from comity.steps.node_access.node_place import chosen_place
+from comity.steps.node_access.node_location import chosen_place
 from command_line import comity
 from dagster_service import Service
 from houses import short_folder

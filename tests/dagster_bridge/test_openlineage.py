@@ -16,7 +16,7 @@ from openlineage.client.naming import dataset as official
 from api_calls import equip
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.dbt_models import content_of
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.steps.dbt.plan import BuiltModel
 from comity.steps.storage.dataset_names import file_dataset
 from dagster_runs import run_beside

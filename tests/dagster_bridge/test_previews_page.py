@@ -13,7 +13,7 @@ import dagster as dg
 import pytest
 import trio
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.exchange.bundle import decode_bundle
 from command_line import comity
 from dagster_runs import NO_COMPUTE_LOGS

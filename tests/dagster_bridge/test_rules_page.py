@@ -17,8 +17,8 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
 from comity.protocol.bodies.outcome import Mode, Outcome, indices_of
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.steps.permits.restriction import restricted
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.steps.enforcement.restriction import restricted
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "rules.md").read_text()

@@ -16,13 +16,13 @@ from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRe
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import ListedValues, PermitValues
+from comity.node.client.permit_values import ListedValues, PermitValues
 from comity.node.coalition.governance_files import read_policy
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.deciding.extracts import EXTRACTS
-from comity.protocol.deciding.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.restriction import restricted
+from comity.protocol.decision_inputs.extracts import EXTRACTS
+from comity.protocol.decision_inputs.value_obligations import VALUE_OBLIGATIONS
+from comity.steps.enforcement.checking import require_within, result_in
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import UnwritableError
 from world import policy_body

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.machines.requester import AskAgain
 from comity.attestation.policy.nesting_guard import on_deep_stack
+from comity.attestation.state_machines.requester import AskAgain
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.bodies.outcome import indices_of
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.envelope import SignedRecord
 from demo_main.phases_governing import changed_policy
 from stories import crossing, share
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World

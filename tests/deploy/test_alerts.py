@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.telemetry.metrics import Metrics
 from houses import found, inhabited, short_folder
 from machine_tools import ROOT, said_by, tool

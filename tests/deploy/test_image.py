@@ -25,9 +25,9 @@ import pytest
 import yaml
 from packaging.utils import canonicalize_name
 
-from comity.node.home.config import CONFIG_BYTES_MAX, config_in
-from comity.node.home.home import Home
-from comity.protocol.writing.toml_document import parse_toml
+from comity.node.node_dir.config import CONFIG_BYTES_MAX, config_in
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.serialization.toml_document import parse_toml
 from command_line import problem_of
 from houses import environment, found, short_folder
 from machine_tools import ROOT, cannot, tool

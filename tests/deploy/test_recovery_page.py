@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from houses import found, short_folder
 from machine_tools import ROOT

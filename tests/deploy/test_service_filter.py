@@ -13,8 +13,8 @@ import pytest
 
 import unit_filter
 from agents import PATIENTS, agent, configure, put
-from comity.node.home.home import Home
 from comity.node.maintenance.service_unit import write_service_unit
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from houses import environment, short_folder
 from machine_tools import ROOT, said_by, tool

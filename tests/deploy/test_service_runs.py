@@ -23,8 +23,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.home import Home
-from comity.node.telemetry.metrics_catalogue import METRICS, PROCESS_METRICS
+from comity.node.node_dir.node_directory import Home
+from comity.node.telemetry.metrics_catalog import METRICS, PROCESS_METRICS
 from houses import found, short_folder
 from machine_tools import ROOT, cannot, tool
 from metrics_read import http_get

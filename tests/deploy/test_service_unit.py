@@ -19,10 +19,10 @@ from trio.testing import MockClock
 
 from comity.node.cli.operating.node_detach_and_stop import logout_warnings
 from comity.node.clock import SystemClock
-from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination
 from comity.node.maintenance.doctor_machine import check_service_unit
 from comity.node.maintenance.service_unit import write_service_unit
+from comity.node.node_dir.node_directory import Home
 from comity.node.telemetry.systemd import Readiness
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess

@@ -9,7 +9,6 @@ import trio
 
 from comity.gossip import handshake_rates
 from comity.gossip.addresses import parse_address
-from comity.gossip.guests import guest_key
 from comity.gossip.handshake_rates import (
     HANDSHAKES_BURST,
     HANDSHAKES_PER_S,
@@ -17,8 +16,9 @@ from comity.gossip.handshake_rates import (
     TRIES_MAX,
     HandshakeGate,
 )
-from comity.gossip.libp2p_guests import visit
+from comity.gossip.invitees import guest_key
 from comity.gossip.libp2p_host import ACCEPT_PAUSE_S, ACCEPTS_MAX, HANDSHAKE_BYTES_MAX, READ_COST_BYTES
+from comity.gossip.libp2p_invitees import visit
 from comity.gossip.transport import Peer
 from floods import AT_ONCE, MANY, ONE, Flood, connect_from
 from roads import DEADLINE_S, Road, seed_of

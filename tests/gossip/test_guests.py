@@ -9,10 +9,10 @@ import pytest
 import trio
 import trio.testing
 
-from comity.gossip import libp2p_guests
-from comity.gossip.guests import Ask, VisitError, guest_key
-from comity.gossip.libp2p_guests import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, visit
+from comity.gossip import libp2p_invitees
+from comity.gossip.invitees import Ask, VisitError, guest_key
 from comity.gossip.libp2p_host import HANDSHAKE_BYTES_MAX, READ_COST_BYTES, new_host, peer_id_of, running
+from comity.gossip.libp2p_invitees import GUEST_CONNECTIONS_MAX, GUESTS_PER_PEER_MAX, visit
 from comity.gossip.transport import Fault
 from comity.protocol.errors import TransportError
 from comity.protocol.limits import FRAME_BYTES_MAX
@@ -78,7 +78,7 @@ only_relayed = pytest.mark.parametrize("invitation", ["relayed"], indirect=True)
 async def test_a_guest_is_answered_until_the_invitation_ends(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_guests, "GUEST_TURNS_PER_S", 10_000)
+    monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
     large = bytes(range(256)) * 5_000
     async with invitation.visit() as ask:
         assert await ask(large, timeout_s=DEADLINE_S) == large[::-1]
@@ -116,7 +116,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
     invitation: Invitation,
 ) -> None:
     guests = [
-        libp2p_guests._Visit(SEED, [key_of("north")], invitation.north.peer.addresses, trio.open_tcp_stream)
+        libp2p_invitees._Visit(SEED, [key_of("north")], invitation.north.peer.addresses, trio.open_tcp_stream)
         for _ in range(GUEST_CONNECTIONS_MAX + 1)
     ]
     oldest, *_, newest = [await guest.open() for guest in guests]
@@ -125,7 +125,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
         for guest in guests[1:] * 3:
             nursery.start_soon(lambda guest=guest: guest.ask(b"a", timeout_s=DEADLINE_S))
     # Load can only make this longer.
-    assert trio.current_time() - began >= 2 * 3 * GUEST_CONNECTIONS_MAX / libp2p_guests.GUEST_TURNS_PER_S
+    assert trio.current_time() - began >= 2 * 3 * GUEST_CONNECTIONS_MAX / libp2p_invitees.GUEST_TURNS_PER_S
     await newest.write((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
     for pipe in (oldest, newest):
         with trio.fail_after(DEADLINE_S), pytest.raises(TransportError):
@@ -139,7 +139,7 @@ async def test_a_guest_has_few_connections_one_pace_and_messages_of_bounded_leng
 async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connected(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_guests, "ADMIT_AGAIN_S", 0.1)
+    monkeypatch.setattr(libp2p_invitees, "ADMIT_AGAIN_S", 0.1)
     north, south = invitation.north, invitation.south
     south.transport.set_peers([])
     await invitation.until(Fault.TURNED_AWAY)
@@ -153,9 +153,9 @@ async def test_a_relay_admits_few_guests_of_a_member_and_only_while_it_is_connec
 async def test_a_handshake_without_an_end_is_cut_behind_a_relay(
     invitation: Invitation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(libp2p_guests, "GUEST_TURNS_PER_S", 10_000)
+    monkeypatch.setattr(libp2p_invitees, "GUEST_TURNS_PER_S", 10_000)
     south, answers = invitation.south, b""
-    guest = libp2p_guests._Visit(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
+    guest = libp2p_invitees._Visit(SEED, [south.key], south.peer.addresses, trio.open_tcp_stream)
     pipe = await guest.open()
     await pipe.write(b"\x13/multistream/1.0.0\n" + b"\x03/x\n" * 1_000)
     with suppress(TransportError):

@@ -16,7 +16,7 @@ import comity
 from comity.dagster_bridge import govern
 from comity.steps.storage.disk.sealed_files import MAGIC
 from comity.steps.storage.exchange.bucket import BucketExchange
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from neighbours import ROOT, conda_environment
 from ports import free_ports
 from proxies import proxy

@@ -15,10 +15,10 @@ from api_calls import equip, solo, step, submit
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.home.home import Home
-from comity.node.opening import read_home_contents
-from comity.node.signing import hand
-from comity.protocol.writing.toml_values import date_of
+from comity.node.node_dir.node_directory import Home
+from comity.node.signing import context
+from comity.node.startup import read_home_contents
+from comity.protocol.serialization.toml_values import date_of
 from command_line import Said, comity
 from houses import DEADLINE_S, DRAFTED, found, hand_of, sign, street
 from waiting import Wait
@@ -63,7 +63,7 @@ async def test_join_waits_for_a_node_that_has_read_its_files(
             assert (await house.ask(lambda client: client.coalition(), "reader"))["epoch"] == 1
             assert "The running node is now on epoch 1." in said[0].output
             await house.end()
-        monkeypatch.setattr(hand, "STARTING_S", 0.0)
+        monkeypatch.setattr(context, "STARTING_S", 0.0)
         assert "is still starting" in (await run(home, *words, status=3)).errors
 
 

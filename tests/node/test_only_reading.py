@@ -12,9 +12,9 @@ READING = (
     "facts/*.py",
     "views/*.py",
     "formats/*.py",
-    "page/views.py",
-    "page/ancestors.py",
-    "page/decision_days.py",
+    "web_ui/views.py",
+    "web_ui/ancestors.py",
+    "web_ui/daily_decisions.py",
 )
 WRITES = re.compile(
     r"\.(publish|ask_again|take_epoch|drain)\("

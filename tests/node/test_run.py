@@ -18,23 +18,23 @@ from structlog.testing import capture_logs
 
 from api_calls import equip, make, step, submit
 from comity.gossip.transport import Handler
-from comity.node import upkeep
+from comity.node import periodic_tasks
 from comity.node.api.http_server import open_socket
-from comity.node.client.forms import OutputForm
+from comity.node.client.step_schemas import OutputForm
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.core import service
 from comity.node.core.service import Service
-from comity.node.home.home import Home
-from comity.node.opening import HomeContents, build_core, read_home_contents
+from comity.node.node_dir.node_directory import Home
+from comity.node.periodic_tasks import Upkeep
 from comity.node.run import libp2p_transport
-from comity.node.signing.publications import owner_policy_record
+from comity.node.signing.owner_records import owner_policy_record
+from comity.node.startup import HomeContents, build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import Readiness
-from comity.node.upkeep import Upkeep
 from comity.protocol.errors import ComityError, ConfigError, StoreError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
 from houses import (
     DEADLINE_S,
@@ -217,7 +217,7 @@ async def test_a_defect_in_a_refresh_ends_no_node(
     house = SimpleNamespace(home=Home(place), config=SimpleNamespace(withheld_days=1))
     core = still(World(), NORTH)
     surroundings = Upkeep(house, core, Service(core, Inline()), None)
-    with trio.move_on_after(upkeep.FOLLOW_EVERY_S + 1):
+    with trio.move_on_after(periodic_tasks.FOLLOW_EVERY_S + 1):
         await surroundings.follow()
     assert len(refreshed) == 2
 
@@ -226,7 +226,7 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No node can tell another its new address, so a person carries the file."""
-    monkeypatch.setattr(upkeep, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(periodic_tasks, "LOOK_EVERY_S", 0.02)
     homes = found(place, (NORTH, SOUTH))
     moved = ("/dns4/south.example/tcp/4002",)
     async with street() as here:

@@ -6,11 +6,17 @@ import shlex
 
 import pytest
 
-from comity.attestation.machines.releasing import ReleaseNeeds
+from comity.attestation.state_machines.releases import ReleaseNeeds
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.messages.escaping import visible, word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, AssetSlot, asset_spelled, has_member, whole_pattern
+from comity.protocol.serialization.name_escaping import (
+    AssetName,
+    AssetSlot,
+    asset_spelled,
+    has_member,
+    whole_pattern,
+)
 
 OWN, PARTNER = "north.example", "south.example"
 CASES = asset_spelled("Fälle")

@@ -8,14 +8,14 @@ import pytest
 
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.governance import Epoch
-from comity.protocol.deciding.relied_records import dependencies, with_dependencies
-from comity.protocol.deciding.state import AnyRecord
+from comity.protocol.decision_inputs.governance_index import AnyRecord
+from comity.protocol.decision_inputs.record_dependencies import dependencies, with_dependencies
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle, governing_bodies
 from comity.protocol.limits import BUNDLE_BYTES_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import decode_value, encode
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import decode_value, encode
+from comity.protocol.serialization.envelope import SignedRecord
 from specimens import NORTH, SOUTH, certificate, digest, specimens
 
 RECORDS = specimens()

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN, ITEMS_MAX, STRING_BYTES_MAX
-from comity.protocol.writing.encoding import Form, decode, decode_value, encode, pack
-from comity.protocol.writing.identifiers import Int
+from comity.protocol.serialization.encoding import Form, decode, decode_value, encode, pack
+from comity.protocol.serialization.identifiers import Int
 from reference_encoding import misspell, misspellings, reference_encode
 from strategies import values
 

@@ -11,9 +11,9 @@ import pytest
 from comity.attestation.authority.signing import add_signature
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import BODY_BYTES_MAX, HEADER_BYTES_MAX, SIGNATURES_MAX, VOTE_BYTES_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import decode_value, encode
-from comity.protocol.writing.envelope import (
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import decode_value, encode
+from comity.protocol.serialization.envelope import (
     PAYLOAD_TYPE,
     Signature,
     SignedRecord,
@@ -24,7 +24,7 @@ from comity.protocol.writing.envelope import (
     pre_authentication_encoding,
     record_id,
 )
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.kinds import KINDS
 from reference_encoding import reference_encode
 from specimens import NORTH, SOUTH, Pen, digest, key, specimens
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, INT_MAX, INT_MIN
-from comity.protocol.writing.encoding import Form, decode, decode_value, encode
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.encoding import Form, decode, decode_value, encode
+from comity.protocol.serialization.kinds import KINDS
 from reference_encoding import misspell, misspellings, reference_encode
 from strategies import forms, of_form
 

@@ -26,7 +26,7 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FETCH_IDS_MAX, FRAME_BYTES_MAX
-from comity.protocol.writing.encoding import Form, decode_value, encode
+from comity.protocol.serialization.encoding import Form, decode_value, encode
 from strategies import of_form
 
 REQUESTS: tuple[type[Form], ...] = (AskFrame, FetchFrame, FeedFrame, HeadFrame, OfferFrame, CosignFrame)

@@ -22,10 +22,10 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import BODY_BYTES_MAX, BUNDLE_BYTES_MAX, FRAME_BYTES_MAX, RECORD_BYTES_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import decode_value, encode
-from comity.protocol.writing.envelope import Signature, assemble, decode_record, encode_header
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import decode_value, encode
+from comity.protocol.serialization.envelope import Signature, assemble, decode_record, encode_header
+from comity.protocol.serialization.identifiers import sha256
 from specimens import NORTH, Pen, digest, specimens
 from strategies import values
 

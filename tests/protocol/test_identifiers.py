@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,

@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from comity.protocol.writing.kinds import KINDS, Kind, Trait
+from comity.protocol.serialization.kinds import KINDS, Kind, Trait
 
 SPECIFICATION = Path(__file__).parents[2] / "docs" / "spec" / "kinds.md"
 

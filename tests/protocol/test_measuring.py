@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from comity.protocol.bodies.execution import Ask, Vote
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import DEPTH_MAX, ITEMS_MAX, VALUES_MAX
-from comity.protocol.writing.encoded_size import measure
-from comity.protocol.writing.encoding import decode, decode_value, encode, pack
+from comity.protocol.serialization.encoded_size import measure
+from comity.protocol.serialization.encoding import decode, decode_value, encode, pack
 from strategies import values
 
 MIB = 1_048_576

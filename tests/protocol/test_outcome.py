@@ -34,7 +34,7 @@ from comity.protocol.bodies.outcome import (
     union,
 )
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.encoding import decode, encode
+from comity.protocol.serialization.encoding import decode, encode
 
 pytestmark = pytest.mark.slow_file
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing import envelope
-from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.serialization import envelope
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from specimens import specimens
 
 RECORDS = {kind: record.encoded() for kind, record in specimens().items()}

@@ -26,12 +26,12 @@ from comity.protocol.bodies.outcome import (
     meet,
     supports,
 )
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.exchange import frames
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.writing.encoding import Form, decode_value
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, Header
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.encoding import Form, decode_value
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, Header
+from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,
@@ -163,8 +163,8 @@ def of_records() -> list[type[Form]]:
     others = (
         frames.__name__,
         "comity.protocol.exchange.notices",
-        "comity.protocol.deciding.extracts",
-        "comity.protocol.deciding.evidence",
+        "comity.protocol.decision_inputs.extracts",
+        "comity.protocol.decision_inputs.evidence",
         "comity.protocol.exchange.bundle",
         "comity.protocol.exchange.file_ranges",
     )

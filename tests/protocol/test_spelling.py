@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import AssetId, AssetPattern, pattern_matches
-from comity.protocol.writing.spelling import (
+from comity.protocol.serialization.identifiers import AssetId, AssetPattern, pattern_matches
+from comity.protocol.serialization.name_escaping import (
     asset_spelled,
     assets_as_written,
     column_as_written,

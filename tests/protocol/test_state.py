@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Epoch, OwnerPolicy, Revocation
-from comity.protocol.deciding.state import ORGANIZATION, AnyRecord, State, number_key
-from comity.protocol.deciding.unread_records import read_brief
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.decision_inputs.governance_index import ORGANIZATION, AnyRecord, State, number_key
+from comity.protocol.decision_inputs.unread_records import read_brief
+from comity.protocol.serialization.body_decoding import decode_body
 from specimens import NORTH, SALT, SOUTH, T0, Pen, certificate, digest, specimens
 
 GENESIS = specimens()["epoch"]

@@ -13,8 +13,8 @@ import pytest
 from comity.protocol.bodies.execution import Partition
 from comity.protocol.bodies.governance import ColumnName
 from comity.protocol.bodies.outcome import Parameter
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import SHOWN, ShortText
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import SHOWN, ShortText
 from strategies import forms
 
 VECTORS: dict[str, list[dict[str, str]]] = json.loads(

@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import TomlFormat, parse_toml
+from comity.protocol.serialization.toml_document import TomlFormat, parse_toml
 
 BYTES_MAX = 100_000
 TEXT = """\

@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 import golden
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.kinds import KINDS
 from reference_encoding import reference_encode
 
 VECTORS = {path.stem: path for path in sorted((golden.FOLDER / golden.RECORDS).glob("*.json"))}

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from comity.attestation.judgement.claims import PermittedClass
+from comity.attestation.evaluation.claims import PermittedClass
 from comity.protocol.bodies.outcome import Extent, Obligation
-from comity.protocol.deciding.column_classes import ClassedColumns, exempting_key, key_in_policy
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import encode
+from comity.protocol.decision_inputs.column_classes import ClassedColumns, exempting_key, key_in_policy
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
 from specimens import specimens
 
 with pytest.MonkeyPatch.context() as patch:

@@ -25,8 +25,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peers import peers_from
 from comity.node.core.service import Service
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from memory_store import MemoryStore
 from next_epochs import commits, successor

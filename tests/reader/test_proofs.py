@@ -17,15 +17,15 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
-from comity.node.home.home import Home
-from comity.node.opening import read_home_contents
+from comity.node.node_dir.node_directory import Home
+from comity.node.startup import read_home_contents
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.pooling.answer_checks import decode_answer_file
-from comity.protocol.pooling.figures import Answer, Cause, Number, Whole
+from comity.protocol.pooling.aggregates import Answer, Cause, Number, Whole
 from comity.protocol.pooling.files import FiguresFile, read_proof
 from comity.protocol.pooling.merging import Pooled, pool_answers
+from comity.protocol.pooling.response_validation import decode_answer_file
 from comity.protocol.pooling.terms import Column, Terms
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from pooling import TOTAL, offer, roots, study, terms, visits
 from studies import INSTITUTE, NORTH, SOUTH, studies

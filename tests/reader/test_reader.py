@@ -30,7 +30,7 @@ from comity.attestation.bundles.roots import parse_roots
 from comity.protocol.bodies import governance
 from comity.protocol.bodies.execution import Content
 from comity.protocol.bodies.governance import OwnerPolicy
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.exchange.sealing import salted

@@ -13,11 +13,11 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.vouchers import RecognisedEpoch, Word
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Word
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import VOUCHER_S
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from next_epochs import commits, successor
 from regions import Border, above, recognition_of
 from stories import permit_of, released, roots_of, share

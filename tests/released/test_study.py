@@ -28,8 +28,8 @@ from agents import Holder
 from comity import step
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import controls
-from comity.node.home.home import Home
-from comity.node.opening import build_core, read_home_contents
+from comity.node.node_dir.node_directory import Home
+from comity.node.startup import build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA
 from comity.protocol.errors import ComityError, StoreError

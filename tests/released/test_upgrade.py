@@ -26,12 +26,12 @@ from comity.node.client import (
     StartForm,
     StepForm,
 )
-from comity.node.client.audit_forms import AuditClient
+from comity.node.client.audit_client import AuditClient
 from comity.node.client.subject_index import Subjects
 from comity.node.clock import SystemClock
 from comity.node.core.cosigning import answer_cosign, proofs_of_two_histories
-from comity.node.home.home import Home
-from comity.node.opening import build_core, read_home_contents
+from comity.node.node_dir.node_directory import Home
+from comity.node.startup import build_core, read_home_contents
 from comity.node.store.queries import Store
 from comity.protocol.editions import BOUNDS, Edition
 from command_line import comity

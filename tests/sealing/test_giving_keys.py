@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 import comity
-from comity.node.clearance import table as clearance
-from comity.node.clearance.request import Remedy, UnmetCondition
+from comity.node.access_checks import condition_table as clearance
+from comity.node.access_checks.request import Remedy, UnmetCondition
 from comity.node.client import ActuationForm, NodeError, StartForm, TermForm
-from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
-from comity.node.intents.work import sealing_keys
+from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
+from comity.node.intents.execution import sealing_keys
 from comity.protocol.bodies.execution import ShareRelease
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.frames import KeysFrame
 from comity.protocol.exchange.sealing import keys_subject
 from comity.steps.node_access import attesting_client
@@ -171,7 +171,7 @@ def test_from_tier_two_on_only_the_attested_process_gets_keys(here, asked, monke
     root.write_bytes(ROOT.certificate)
     institute.comity("reference", "publish", "--type", "tpm2", "--root", root)
     institute.comity("reference", "endorse", "--type", "tpm2", root)
-    monkeypatch.setattr("comity.steps.course.asking.FIRST_WAIT_S", 0.5)
+    monkeypatch.setattr("comity.steps.lifecycle.permit_requests.FIRST_WAIT_S", 0.5)
     with pytest.raises(comity.StepDeferred) as raised:
         study.pool(wait_max_s=0.0)
     institute.comity("reference", "publish", "--from-intent", raised.value.intent)

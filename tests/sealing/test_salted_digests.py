@@ -25,12 +25,12 @@ from comity.node.client import (
     ReleaseForm,
     StartForm,
 )
-from comity.node.host.memory_folder import MEMORY_VARIABLE
+from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import ENDING, MAGIC
 from comity.protocol.exchange.sidecar import salt_in
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.exchange.bucket import BucketExchange
 from dagster_runs import failure

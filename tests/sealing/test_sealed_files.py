@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from comity.protocol.exchange.sealing import MAGIC, Heading, salt_of, secret_id
 from comity.steps.storage.disk import sealed_files
 from comity.steps.storage.disk.sealed_files import PART_BYTES, decrypted, sealed_in, sealing
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 
 STORED = (
     "Y29taXR5IHNlYWxlZCAxCgBcg6Vhc3NldLZub3J0aC5leGFtcGxlL3JlbGVhc2VkqXBhcnRpdGlvbqQyMDI2pHNlYWzEKOxb0F87"

@@ -17,11 +17,11 @@ import comity
 import command_line
 from agents import agent, serving
 from comity.node.client import NodeError
-from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.host.memory_folder import MEMORY_VARIABLE
-from comity.protocol.deciding.editions import Edition
+from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import MAGIC
 from ports import free_ports
 from s3_server import all_contents, bucket, s3_server, set_versioning
@@ -45,7 +45,7 @@ def here():
 
 def test_the_rules_at_home_seal_what_a_study_gets_and_a_withdrawal_ends_its_keys(here, tmp_path, monkeypatch):
     monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
-    monkeypatch.setattr("comity.node.upkeep.FOLLOW_EVERY_S", 0.5)
+    monkeypatch.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
     study = Study(here, serving(here, NORTH), here.member(INSTITUTE))
     north, institute, ours = study.north, study.institute, study.of(study.north)
     # Gossip may or may not tell the clinic of the institute's versions.

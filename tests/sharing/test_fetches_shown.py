@@ -9,13 +9,13 @@ import trio
 import comity
 from agents import Holder
 from audited import rows_of
-from comity.attestation.machines.releasing import APPROVALS_NAMED_MAX, is_through_node, version_agreement
+from comity.attestation.state_machines.releases import APPROVALS_NAMED_MAX, is_through_node, version_agreement
 from comity.node.api.context import in_turns
 from comity.node.core.service import Service
-from comity.node.home.home import Home
-from comity.node.page.overview import Overview
-from comity.node.signing.hand import now
-from comity.protocol.writing.body_decoding import decode_body
+from comity.node.node_dir.node_directory import Home
+from comity.node.signing.context import now
+from comity.node.web_ui.overview import Overview
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity as command
 from houses import hand_of
 from moved_clock import MovedClock

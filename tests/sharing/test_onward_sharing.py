@@ -10,7 +10,7 @@ import pytest
 
 import comity
 import pooling
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
 from scripted import copy, files, make
 from sealed_study import CLEAR, MARKER, RELEASED, SEALED, table
 from shared_study import shared_study
@@ -262,6 +262,6 @@ def test_wide_table_is_abbreviated(here):
     ("release", "warning"), [("0.4.0", "cannot fetch"), ("0.5.0", "ignores the recipient list")]
 )
 def test_share_warns_about_older_recipients(here, monkeypatch, release, warning):
-    monkeypatch.setattr("comity.node.core.pulling.__version__", release)
+    monkeypatch.setattr("comity.node.core.feed_cursors.__version__", release)
     study = shared_study(here)
     assert eventually(lambda: warning in study.north.says("share"))

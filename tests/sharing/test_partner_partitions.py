@@ -12,7 +12,7 @@ import pytest
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
-from comity.dagster_bridge.dagster_facts.partitionings import build_partitions, describe_partitions
+from comity.dagster_bridge.introspection.partitionings import build_partitions, describe_partitions
 from comity.protocol.exchange.frames import SharesFrame, ShareTerms, decode_answer, encode_frame
 from dagster_runs import failure, materialize
 from shared_study import shared_study
@@ -258,7 +258,7 @@ def test_reader_can_declare_an_unknown_partitioning(study):
 
 
 def test_truncated_listing_is_not_read_as_all_partitions(here, monkeypatch):
-    monkeypatch.setattr("comity.node.facts.published_assets.PARTNER_SLOTS_MAX", 1)
+    monkeypatch.setattr("comity.node.derived_state.published_assets.PARTNER_SLOTS_MAX", 1)
     study = shared_study(here, shares=False)
     reader = define_reader(write_by_script(study, ["a", "b"]), None)
     assert "only 1 of them could be listed" in run(define_project(study, reader), None)

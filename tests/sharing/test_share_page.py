@@ -14,7 +14,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity_process import DEVNULL, PIPE, ComityProcess
 from houses import card_of, environment, short_folder
 from ports import free_ports

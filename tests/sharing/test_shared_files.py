@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from comity.node.client.problems import Refused
-from comity.node.home.shared_files import UNRECORDED_S, SharedFiles, Upload, Wanted
+from comity.node.node_dir.shared_files import UNRECORDED_S, SharedFiles, Upload, Wanted
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.file_ranges import FileRange, split_answer
 from comity.protocol.exchange.frames import ProblemFrame

@@ -8,7 +8,7 @@ import pytest
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from dagster_runs import failure, materialize
 from frame_cases import FRAMES, STAYS, assert_same
 from shared_study import shared_study

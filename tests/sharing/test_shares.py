@@ -12,13 +12,13 @@ import pytest
 import comity
 from agents import configure
 from comity.node.client import NodeError, share_client
-from comity.node.client.share_forms import RangeForm
+from comity.node.client.share_schemas import RangeForm
 from comity.node.core.service import Service
-from comity.node.intents.work import actuations, fetches
+from comity.node.intents.execution import fetches, materializations
 from comity.protocol.bodies.execution import ShareRelease
 from comity.protocol.exchange.file_ranges import AskFiles
-from comity.protocol.writing.body_decoding import decode_body
-from comity.steps.course import fetching
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.steps.lifecycle import fetching
 from moved_clock import MovedClock
 from ports import free_ports
 from scripted import files, make
@@ -351,15 +351,15 @@ def test_the_first_version_after_each_version_has_ended_is_read(here):
 
 
 def test_an_attested_version_names_no_file_that_its_process_has_not_signed(here, monkeypatch):
-    study, sign = shared_study(here), actuations.permitted_items
+    study, sign = shared_study(here), materializations.permitted_items
 
     def attested(*arguments):
         for item in sign(*arguments):
             state = msgspec.structs.replace(item.claim.state, context_key=bytes(32))
             yield replace(item, claim=msgspec.structs.replace(item.claim, state=state))
 
-    monkeypatch.setattr(actuations, "permitted_items", attested)
-    monkeypatch.setattr(actuations, "require_within", lambda *_: None)
+    monkeypatch.setattr(materializations, "permitted_items", attested)
+    monkeypatch.setattr(materializations, "require_within", lambda *_: None)
     study.release(store=study.north.home / "data/own.duckdb")
     assert [decode_body(record).shared for record in study.north.records("study", "actuation")] == [None]
     assert study.kept() == []

@@ -17,7 +17,7 @@ import pytest
 import comity
 from agents import configure
 from comity.protocol.limits import FILE_RANGE_BYTES
-from comity.steps.course import sharing
+from comity.steps.lifecycle import sharing
 from firewalls import Host, Network
 from node_processes import ProcessMember, ProcessStudies, process_studies
 from sealed_study import CLEAR, RELEASED

@@ -8,9 +8,9 @@ from functools import cache
 import pytest
 
 from comity.attestation.authority import verification as verification_module
-from comity.protocol.writing import body_decoding as records_module
-from comity.protocol.writing import envelope as envelope_module
-from comity.protocol.writing.encoding import decode
+from comity.protocol.serialization import body_decoding as records_module
+from comity.protocol.serialization import envelope as envelope_module
+from comity.protocol.serialization.encoding import decode
 
 
 @pytest.fixture(autouse=True, scope="module")

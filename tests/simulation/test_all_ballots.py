@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from comity.attestation.authority.epochs import quorum_of
-from comity.attestation.machines.ballots import BallotStatements, Choice, may_commit, may_prepare
+from comity.attestation.state_machines.ballots import BallotStatements, Choice, may_commit, may_prepare
 
 pytestmark = pytest.mark.slow
 

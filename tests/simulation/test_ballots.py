@@ -16,8 +16,8 @@ import pytest
 from ballot_storms import STORM_S, Ballots, world_of
 from comity.attestation.authority import epochs as epochs_module
 from comity.attestation.authority.epochs import faults_tolerated
-from comity.attestation.machines import holdings as holdings_module
-from comity.attestation.machines import next_epoch as succession_module
+from comity.attestation.state_machines import next_epoch as succession_module
+from comity.attestation.state_machines import record_set as holdings_module
 from comity.node.core import peer_requests as answering_module
 from comity.node.core.core import CoalitionCore
 from comity.node.core.next_epoch import EpochChooser

@@ -16,8 +16,8 @@ from comity.attestation.logs.tree import GrowingTree
 from comity.node.core import service
 from comity.node.core.control_records import controls
 from comity.node.core.cosigning import proofs_of_two_histories
-from comity.node.store.notes import Cosigned, KeptCheckpoint
-from comity.protocol.writing.identifiers import member_of
+from comity.node.store.state_rows import Cosigned, KeptCheckpoint
+from comity.protocol.serialization.identifiers import member_of
 from witnessed_logs import Coalition, Member, let_pass
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.machines import requester as requester_module
-from comity.attestation.machines import voter as voter_module
-from comity.attestation.machines.voter import StoreVote
+from comity.attestation.state_machines import requester as requester_module
+from comity.attestation.state_machines import voter as voter_module
+from comity.attestation.state_machines.voter import StoreVote
 from comity.node.core.core import CoalitionCore
 from crashing import Death, MortalStore
 from restarts import DEADLINE_S, Storm, Town

@@ -10,15 +10,15 @@ from random import Random
 import msgspec
 import pytest
 
-from comity.attestation.judgement import judge as judgement_module
-from comity.attestation.judgement import tally as tally_module
-from comity.attestation.judgement.case import Case, Fault, Judgement
-from comity.attestation.judgement.tally import full_extents
-from comity.attestation.machines import requester as requester_module
-from comity.attestation.machines import voter as voter_module
+from comity.attestation.evaluation import evaluator as judgement_module
+from comity.attestation.evaluation import tally as tally_module
+from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.tally import full_extents
+from comity.attestation.state_machines import requester as requester_module
+from comity.attestation.state_machines import voter as voter_module
 from comity.protocol.bodies import outcome as outcome_module
 from comity.protocol.bodies.outcome import Extent, Mode, Outcome, execute
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from simulation import LIARS, Faults, Simulation
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from comity.attestation.judgement.tally import PermittedByQuorum, RefusedByQuorum, tally
-from comity.attestation.machines.requester import IntentFiled, SendAsk
+from comity.attestation.evaluation.tally import PermittedByQuorum, RefusedByQuorum, tally
+from comity.attestation.state_machines.requester import IntentFiled, SendAsk
 from comity.protocol.bodies.outcome import Mode
 from next_epochs import commits, successor
 from simulation import Faults, Simulation, two_faced

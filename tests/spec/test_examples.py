@@ -17,7 +17,7 @@ import pytest
 
 from comity.attestation.authority.epochs import faults_tolerated, quorum_of, verify_genesis
 from comity.attestation.bundles.offline import case_of, read_unpinned
-from comity.attestation.judgement.judge import judge
+from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.logs.notes import COSIGNS, SIGNS, Verifier, cosign
 from comity.attestation.logs.witness import AddCheckpoint
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
@@ -25,8 +25,8 @@ from comity.attestation.policy.rules import compile_rules
 from comity.gossip import framing
 from comity.protocol.bodies.outcome import Outcome
 from comity.protocol.exchange import frames
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import (
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import (
     AssetId,
     AssetPattern,
     ClassName,
@@ -36,7 +36,7 @@ from comity.protocol.writing.identifiers import (
     member_of,
     pattern_matches,
 )
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.kinds import KINDS
 from made_logs import KEY, ORIGIN, OTHER_KEY, rfc_proof, rfc_root, signed
 from spec_examples import SPEC, differs, example_of, shown
 from specimens import NORTH as GOLDEN_NORTH

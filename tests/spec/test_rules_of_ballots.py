@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.machines.ballots import BallotStatements, Choice, may_commit, may_prepare
+from comity.attestation.state_machines.ballots import BallotStatements, Choice, may_commit, may_prepare
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.protocol.exchange.frames import OfferFrame, decode_request
-from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore

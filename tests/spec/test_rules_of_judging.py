@@ -12,18 +12,18 @@ from comity.attestation.bundles import engine_ids as engine_module
 from comity.attestation.bundles.engine_ids import results_digest, vectors
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import case_of, differences, read_unpinned
-from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester import AskAgain, IntentFiled, SendAsk, VoterAbstained
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreVote
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.requester import AskAgain, IntentFiled, SendAsk, VoterAbstained
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote, StoreVote
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing import envelope
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization import envelope
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.kinds import KINDS
 from stories import Pooled, permit_of
 from world import ENGINE, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, World, policy_body, taxonomy_body
 

@@ -14,17 +14,17 @@ import dagster as dg
 import pytest
 
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.holdings import Holdings
+from comity.attestation.state_machines.record_set import Holdings
 from comity.dagster_bridge import govern
 from comity.node.cli.membership import coalition_sign
 from comity.node.coalition import coalition_file, signed_successors
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.founding import certify
+from comity.node.coalition.epoch_signing import certify
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.home.home import Home
-from comity.node.signing.hand import now
+from comity.node.node_dir.node_directory import Home
+from comity.node.signing.context import now
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.writing.envelope import assemble
+from comity.protocol.serialization.envelope import assemble
 from comity.steps.evidence import measurement
 from comity.steps.evidence.measurement import measure_code, measure_context
 from command_line import comity

@@ -12,12 +12,12 @@ import cedarpy
 import msgspec
 import pytest
 
-from comity.attestation.machines.voter import AskArrived, Decline
 from comity.attestation.policy import engine as policy_engine
 from comity.attestation.policy.engine import PolicyFault, evaluate
 from comity.attestation.policy.lint import lint
 from comity.attestation.policy.nesting_guard import STACK_BYTES, read_statements
 from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.voter import AskArrived, Decline
 from comity.protocol.bodies.outcome import Mode, Outcome
 from comity.protocol.errors import DecodeError
 from next_epochs import successor

@@ -15,9 +15,9 @@ from comity.protocol.limits import (
     BODY_BYTES_MAX,
     VOTE_BYTES_MAX,
 )
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import decode_value, encode, pack
-from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, encode_header
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import decode_value, encode, pack
+from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, encode_header
 from specimens import key, specimens
 
 BOUNDS = {

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.forms import (
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import (
     ActuationAnswer,
     ActuationForm,
     OutputForm,
@@ -16,15 +17,14 @@ from comity.node.client.forms import (
     StepAnswer,
     StepForm,
 )
-from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.work import actuations, starts
+from comity.node.intents.execution import materializations, starts
 from comity.protocol.exchange.frames import AskFrame, VoteFrame, decode_answer, encode_frame
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
@@ -76,7 +76,7 @@ async def made(node: RunningNode, answer: StepAnswer, start: str) -> ActuationAn
     form = ActuationForm(
         answer.intent, start, answer.outputs[0].asset, sha256(b"x").hex(), size=1, media_type="text/csv"
     )
-    return await node.service.call(lambda: actuations.actuate(node.core, form))
+    return await node.service.call(lambda: materializations.actuate(node.core, form))
 
 
 @pytest.mark.slow

@@ -18,11 +18,11 @@ import comity
 import dbt_locations
 from comity.dagster_bridge import govern
 from comity.node.client import ActuationForm, NodeError, NotFoundError, OutputForm, StartForm
-from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.identifiers import sha256
-from comity.steps.course import exports
-from comity.steps.node_access.node_place import project_policies
+from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.lifecycle import exports
+from comity.steps.node_access.node_location import project_policies
 from command_line import comity as command
 from dagster_runs import failure
 from studies import INSTITUTE, NORTH, backup, eventually, founding_in, policy, restore, studies

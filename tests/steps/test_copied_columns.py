@@ -17,8 +17,8 @@ import comity
 import command_line
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import NodeError, PermittedOutput, TermForm
-from comity.protocol.deciding.editions import Edition
-from comity.steps.course.second_intent import _is_wider
+from comity.protocol.decision_inputs.editions import Edition
+from comity.steps.lifecycle.second_intent import _is_wider
 from scripted import _CODE, NO_NAMES, copy, files, make
 from studies import APPROVED, DEFERRED, INSTITUTE, NORTH, backup, founding_in, officer, on, policy, studies
 

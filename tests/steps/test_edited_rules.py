@@ -11,9 +11,9 @@ import pytest
 import comity
 import command_line
 from comity.dagster_bridge import govern
-from comity.node.client.forms import PolicyTexts
-from comity.node.home.config import read_config, write_config
-from comity.steps.node_access.node_place import project_policies
+from comity.node.client.step_schemas import PolicyTexts
+from comity.node.node_dir.config import read_config, write_config
+from comity.steps.node_access.node_location import project_policies
 from scripted import copy, make
 from studies import BASE, INSTITUTE, NORTH, REFUSED, eventually, on, policy, studies
 

@@ -12,7 +12,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 import comity
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 from comity.node.coalition.column_proposals import proposal_for
-from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.steps.tables.column_shapes import shapes_in
 from dagster_runs import failure
 from studies import policy

@@ -17,7 +17,7 @@ import dbt_locations
 from comity.dagster_bridge import govern
 from comity.dagster_bridge.projects.table_discovery import tables_of, trace_columns
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
-from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from exec_runs import Bench
 from launching import launching
 from studies import INSTITUTE, NORTH, policy, studies

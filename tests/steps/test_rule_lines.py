@@ -15,13 +15,13 @@ from agents import agent, serving
 from comity.node.cli.membership.invitation_rules import Founding
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.cedar_patterns import _possibly, _surely
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import MadeTable, proposed_files, write_missing
-from comity.node.coalition.rule_lines import PERSONAL_RULE
 from comity.node.coalition.scripted_tables import scripted_tables
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 from scripted import _CODE, copy, make
 from studies import BASE, INSTITUTE, NORTH, eventually, founding_in, on, policy, studies
 

@@ -16,10 +16,10 @@ import pyarrow.parquet as pq
 from comity.node.cli.authority.mcp_server import Caller
 from comity.node.client import ActuationForm, OutputForm, StartForm
 from comity.node.client.agent_client import AgentClient
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.keystore import author_from_key
-from comity.protocol.writing.identifiers import sha256
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.keystore import author_from_key
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from command_line import comity
 from studies import Member, Studies, policy

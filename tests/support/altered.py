@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 def headed(record: VerifiedRecord[Any], **changes: Any) -> VerifiedRecord[Any]:

@@ -11,15 +11,15 @@ import msgspec
 
 from comity.node.client import (
     NodeClient,
-    answers,
-    governance_answers,
-    reason_answers,
-    version_answers,
+    explanation_responses,
+    governance_responses,
+    responses,
+    version_responses,
 )
 
 _TYPES = {
     name: each
-    for module in (answers, governance_answers, reason_answers, version_answers)
+    for module in (responses, governance_responses, explanation_responses, version_responses)
     for name, each in vars(module).items()
 }
 

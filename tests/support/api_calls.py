@@ -18,11 +18,11 @@ from comity.node.client import (
     TermForm,
     VerificationForm,
 )
-from comity.node.home.keystore import create_key
+from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from waiting import submit_for_votes
 from world import NORTH

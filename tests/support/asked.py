@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import Case, ClassWorking, Fault, Judgement
-from comity.attestation.judgement.judge import judge
+from comity.attestation.evaluation.evaluation_context import Case, ClassWorking, Fault, Judgement
+from comity.attestation.evaluation.evaluator import judge
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 from world import INSTITUTE, START, World
 
 

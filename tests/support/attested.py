@@ -14,11 +14,11 @@ from comity.attestation.evidence.verdict import VerifierContext, platform_of
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.bodies.execution import Attestation, Challenge, Content, ContextMeasurement
 from comity.protocol.bodies.governance import Endorsement, ReferenceValues
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import Quoted, binding_of, output_statement, tpm_digest
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.evidence import Quoted, binding_of, output_statement, tpm_digest
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from made_evidence import Made, measured, nitro, snp, tdx
 from made_tpm import MadeTpm
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key

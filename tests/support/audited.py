@@ -17,13 +17,13 @@ import msgspec
 import trio
 
 from api_calls import approver, equip, found_wrong, make, released, step, submit
-from comity.node.audit import sources
+from comity.node.audit import report_context
+from comity.node.audit.file_encoding import rows_in, sheet_head, sheet_line
 from comity.node.audit.row_writing import Writer
 from comity.node.audit.statement import Audit
-from comity.node.audit.tables import rows_in, sheet_head, sheet_line
 from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
 from comity.protocol.bodies.governance import Release
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
 from waiting import Wait
@@ -83,7 +83,7 @@ def sign_again(folder: Path, house, *, with_page: bool = False) -> Path:
     statement = msgspec.json.decode((folder / "statement.json").read_bytes(), type=Audit)
     for path in folder.glob("statement.*"):
         path.unlink()
-    with sources.sources(hand_of(house.home), names=False) as given:
+    with report_context.sources(hand_of(house.home), names=False) as given:
         if with_page:
             writer, rows = (
                 Writer(folder, statement, given.store, given.past, given.bundler),

@@ -18,15 +18,15 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState, faults_tolerated
 from comity.attestation.authority.signing import SigningKey, key_id
-from comity.attestation.machines.next_epoch import BALLOT_S, Draft
+from comity.attestation.state_machines.next_epoch import BALLOT_S, Draft
 from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
 from comity.node.core.identity import Identity
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.protocol.bodies.governance import Commit, Epoch, Member, Prepare
 from comity.protocol.exchange.frames import PageFrame
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from core_callbacks import DENY_ALL
 from crashing import Clock, Death
 from next_epochs import successor

@@ -17,21 +17,21 @@ import trio
 import comity
 from agents import Holder, serving
 from alliances import agree, recognising
-from comity.attestation.judgement.lineage import Input
-from comity.attestation.machines.releasing import version_decline
-from comity.attestation.machines.voucher_signing import vouched_state
+from comity.attestation.evaluation.lineage import Input
+from comity.attestation.state_machines.releases import version_decline
+from comity.attestation.state_machines.voucher_signing import vouched_state
+from comity.node.access_checks.request import permits_of
 from comity.node.api import key_routes, share_routes
-from comity.node.clearance.request import permits_of
 from comity.node.client import ActuationForm, NodeError, OutputForm, ReadForm, StartForm
-from comity.node.client.forms import VerificationForm
-from comity.node.client.key_forms import KeysForm, Recipient, Unwrapper
+from comity.node.client.key_transport import KeysForm, Recipient, Unwrapper
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import VerificationForm
 from comity.node.core.service import Service
-from comity.node.home.home import Home
-from comity.node.home.shared_files import SharedFiles
-from comity.node.signing.hand import now
-from comity.node.subjects.subject_client import permit_values
-from comity.protocol.deciding.vouchers import ToVouch, VoucherStatement
+from comity.node.data_subjects.subject_client import permit_values
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.shared_files import SharedFiles
+from comity.node.signing.context import now
+from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
 from comity.protocol.exchange.file_ranges import AskFiles, split_answer
 from comity.protocol.exchange.frames import (
     AskVoucherFrame,
@@ -43,7 +43,7 @@ from comity.protocol.exchange.frames import (
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.disk.asset_folder import read_sidecar
 from comity.steps.storage.disk.sealed_files import sealed_at
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from command_line import comity as command
 from houses import hand_of
 from scripted import _CODE, copy, make

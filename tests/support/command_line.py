@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from comity.node.cli.app import app
 from comity.node.cli.terminal.commands import _USAGE_ERROR
-from comity.node.host import process_lock
+from comity.node.os_utils import process_lock
 
 
 @dataclass(frozen=True)

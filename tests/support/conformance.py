@@ -12,22 +12,22 @@ import msgspec
 from attested import recognising, tell_devices
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.voter import AskArrived, SendVote
+from comity.attestation.evaluation.adverse import ANCESTOR_FAILED, OUT_OF_DATE
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.contradictions import proof_of
 from comity.protocol.bodies.execution import ColumnNote, Content, Item, ItemClass, Observation
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.code_reviews import AUTHORED, REVIEWED
-from comity.protocol.deciding.column_classes import ClassedColumns, column_key
-from comity.protocol.deciding.editions import BOUNDS, Edition
-from comity.protocol.deciding.extracts import extract_of
-from comity.protocol.deciding.vouchers import RecognisedEpoch
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
+from comity.protocol.decision_inputs.column_classes import ClassedColumns, column_key
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition
+from comity.protocol.decision_inputs.extracts import extract_of
+from comity.protocol.decision_inputs.vouchers import RecognisedEpoch
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from next_epochs import successor
 from regions import VOUCHED_RULE, Border, recognition_of
 from stories import COLUMNS, crossing, permit_of, released, share

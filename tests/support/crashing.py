@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
-from comity.attestation.machines.holdings import Holdings
-from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
+from comity.attestation.state_machines.record_set import Holdings
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ActuationForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
@@ -22,11 +22,11 @@ from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
 from comity.node.core.peer_requests import answer_peer, head_records
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.work import actuations, starts
+from comity.node.intents.execution import materializations, starts
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from memory_store import MemoryStore
 from world import ENGINES, START, World
@@ -331,7 +331,7 @@ class Story:
                 size=7,
                 media_type="text/csv",
             )
-            done = self.at(name, lambda core: actuations.actuate(core, form))
+            done = self.at(name, lambda core: materializations.actuate(core, form))
         except Refused as exc:
             # Made before the crash, and recorded: the bridge finds that out at its next read.
             return exc.code in ("permit_used", "slot_taken")

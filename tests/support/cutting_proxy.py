@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from comity.node.client import WorkerAccess
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 
 Cut = Literal["before", "after", "within"]
 """`before` the node gets the request, `after` it has answered, or `within` its answer."""

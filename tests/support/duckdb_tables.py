@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, WrittenTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from dagster_runs import failure, materialize
 from fake_node import FakeNode
 

@@ -40,15 +40,15 @@ import comity.node.api.app  # noqa: F401  # each forked process would import the
 from api_calls import equip, step
 from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.coalition.cards import write_card
-from comity.node.home import worker_tokens
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
+from comity.node.node_dir import worker_tokens
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import Ready, read_home_contents, run_node
 from comity.node.store.agent_requests import AgentRequest, AgentRequests
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity as command
 from houses import EarlierClock, RunningHouse, card_of, draft, join, make_member, sign
 from ports import free_ports

@@ -21,8 +21,18 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from comity.node.client.column_forms import ComparedColumns
-from comity.node.client.forms import (
+from comity.node.client.column_schemas import ComparedColumns
+from comity.node.client.governance_schemas import ReleaseAnswer, ReleaseForm
+from comity.node.client.launch_schemas import (
+    EndedRunAnswer,
+    EndedRunForm,
+    LaunchAnswer,
+    LaunchForm,
+    RunStanding,
+    StandingsForm,
+)
+from comity.node.client.problems import Problem
+from comity.node.client.step_schemas import (
     ActuationAnswer,
     ActuationForm,
     CheckAnswer,
@@ -44,16 +54,6 @@ from comity.node.client.forms import (
     StepForm,
     TermForm,
 )
-from comity.node.client.governance_forms import ReleaseAnswer, ReleaseForm
-from comity.node.client.launch_forms import (
-    EndedRunAnswer,
-    EndedRunForm,
-    LaunchAnswer,
-    LaunchForm,
-    RunStanding,
-    StandingsForm,
-)
-from comity.node.client.problems import Problem
 from comity.node.intents.runs.launches import step_form
 
 MEMBER = "clinic-north.example"

@@ -12,8 +12,8 @@ import trio
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.network.connection.raw_connection import RawConnection
 
-from comity.gossip.libp2p_guests import visit
 from comity.gossip.libp2p_host import BufferedSocket, foreign_errors, new_upgrader, peer_id_of
+from comity.gossip.libp2p_invitees import visit
 from comity.protocol.errors import TransportError
 
 KINDS = ("connections", "garbage", "handshakes", "requests")

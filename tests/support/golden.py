@@ -13,8 +13,8 @@ from typing import Any
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.roots import format_roots
 from comity.protocol.limits import BODY_BYTES_MAX, HEADER_BYTES_MAX
-from comity.protocol.writing.encoding import decode_value
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, SignedRecord, pre_authentication_encoding
+from comity.protocol.serialization.encoding import decode_value
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, SignedRecord, pre_authentication_encoding
 from next_epochs import after_two_ballots
 from specimens import NORTH, SOUTH, key, seed_of, specimens
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
-from comity.node.fates import TABLES, fate_of
+from comity.node.retention_rules import TABLES, fate_of
 
 OF_TESTS = re.compile(
     r"(data|results|previews)/.+|[^/]+\.(pem|pub\.json|key|credential|env)|(next|old|webhook)\.[a-z]+"

@@ -21,7 +21,7 @@ from comity.attestation.policy.engine import (
 from comity.attestation.policy.nesting_guard import TEXT_BYTES_MAX, on_deep_stack, read_statements
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 
 SMALL_STACK_BYTES: Final = 2 * 1_024 * 1_024
 """Enough for every text within the bounds, and a thirty-second of what is used."""

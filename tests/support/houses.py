@@ -27,15 +27,15 @@ from comity.node.client import NodeClient
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
-from comity.node.coalition.founding import draft_genesis, sign_draft
+from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
+from comity.node.coalition.file_verification import require_joinable
 from comity.node.coalition.governance_files import NamedPolicy
-from comity.node.coalition.verifying import require_joinable
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.private_files import PUBLIC, write_file
-from comity.node.maintenance.new_home import NewHome, make_home
+from comity.node.maintenance.new_node_directory import NewHome, make_home
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import PUBLIC, write_file
 from comity.node.run import HomeContents, Ready, read_home_contents, run_node
-from comity.node.signing.hand import Hand, passphrase_from
+from comity.node.signing.context import Hand, passphrase_from
 from comity.protocol.bodies.governance import Policy, Taxonomy
 from memory_network import MemoryNetwork, MemoryTransport
 from waiting import Wait

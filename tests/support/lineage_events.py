@@ -13,8 +13,8 @@ from openlineage.client import event_v2 as official
 from openlineage.client import facet_v2 as facets
 from openlineage.client.serde import Serde
 
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
 from receivers import Receiver
 
 SCHEMA = json.loads((Path(__file__).parents[2] / "docs/governance-facet.schema.json").read_text())

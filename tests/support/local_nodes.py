@@ -14,5 +14,5 @@ def processes(place: Path) -> list[int]:
     return [
         int(line.split()[0])
         for line in listed.splitlines()
-        if "comity.node.local" in line and f"{place}/" in line
+        if "comity.node.local_node" in line and f"{place}/" in line
     ]

@@ -10,11 +10,11 @@ from comity.attestation.logs.notes import Checkpoint, sign_note
 from comity.attestation.logs.origins import origin_of, signed_checkpoint
 from comity.attestation.logs.witness import two_histories
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.home.home import NODE_KEY
-from comity.node.home.keystore import load_key
+from comity.node.node_dir.keystore import load_key
+from comity.node.node_dir.node_directory import NODE_KEY
 from comity.node.store.queries import Store
 from comity.protocol.bodies.governance import NodeCertificate
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 
 
 def _node_of(home, member):

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 from comity.attestation.evidence.verdict import VerifierContext
-from comity.protocol.deciding.evidence import Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import Hardware, Quoted
 
 DAY = 86_400
 ALWAYS = (0, 4_102_444_800)

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from comity.protocol.deciding.evidence import PCRS, Hardware, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Hardware, Quoted
 
 START, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
 ECDSA = ec.ECDSA(SHA256(), deterministic_signing=True)

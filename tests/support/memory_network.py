@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from comity.gossip.gossip import GossipMessage, Listener, RateLimit, pace_taken
-from comity.gossip.guests import GuestHandler
+from comity.gossip.invitees import GuestHandler
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
     Bounds,

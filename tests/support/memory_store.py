@@ -15,8 +15,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import astuple
 
-from comity.node.store.by_asset import InputRow, OutputRow, VersionRow, rows_of
-from comity.node.store.notes import Dataset, TableRow
+from comity.node.store.asset_index import InputRow, OutputRow, VersionRow, rows_of
 from comity.node.store.rows import (
     DAY_S,
     INCARNATION_BYTES,
@@ -42,9 +41,10 @@ from comity.node.store.rows import (
     wanted_statuses,
     withheld_bytes,
 )
+from comity.node.store.state_rows import Dataset, TableRow
 from comity.protocol.errors import LocalProtocolError, StoreError
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.kinds import Log
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.kinds import Log
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")

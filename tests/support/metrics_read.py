@@ -7,7 +7,7 @@ import socket
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 

@@ -22,11 +22,11 @@ from typing import Any
 import pyarrow as pa
 
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
-from comity.steps.course.starts import BegunOutput
-from comity.steps.course.versions import NewVersion, commit, read_back, stage
+from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.lifecycle.versions import NewVersion, commit, read_back, stage
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import storage as duckdb_storage
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity.steps.tables import digest as table_digest
 
 RELEASED = Slot(("released",))

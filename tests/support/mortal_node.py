@@ -28,13 +28,13 @@ import trio
 
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Handler
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import HomeContents, Ready, read_home_contents, run_node
 from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskFrame, decode_request
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 COMMITS = ("ask", "vote", "permit", "start", "actuation")
 """What a requester commits on its way, each with what it rests on: an ask with its intent, a permit with its votes."""

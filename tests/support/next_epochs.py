@@ -14,8 +14,8 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.protocol.bodies.governance import Commit, Member
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key
 
 EAST = "clinic-east.example"

@@ -11,12 +11,12 @@ from typing import Any, TypeVar
 import trio
 
 from comity.gossip.transport import Peer
-from comity.node.clearance.clearing import may_roll_back_to
+from comity.node.access_checks.authorization import may_roll_back_to
 from comity.node.core.core import CoalitionCore
-from comity.node.core.gossiping import GossipTask
+from comity.node.core.gossip_task import GossipTask
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from memory_network import MemoryNetwork, MemoryTransport
 from memory_store import MemoryStore

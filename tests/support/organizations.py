@@ -22,9 +22,9 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
-from comity.node.subjects.subject_client import send_index
-from comity.node.subjects.subject_index import Subjects
-from comity.protocol.writing.identifiers import sha256
+from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_index import Subjects
+from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import environment, short_folder

@@ -14,11 +14,11 @@ from playwright.sync_api import Page
 from api_calls import equip, make, step, submit, submit_record
 from browser import Screen
 from comity.node.client import ContextForm, StepAnswer, StepForm
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from world import FOUR, NORTH, SOUTH
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
 
 
 def permit_of(

@@ -21,7 +21,7 @@ from comity.attestation.policy.engine import (
 )
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.outcome import Outcome
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 
 BASE: Final = '@id("base") permit (principal, action, resource);\n'
 

@@ -1,6 +1,6 @@
 """The terms of a table with every type of column, and answers to questions about it."""
 
-from comity.protocol.pooling.figures import Answer, Count, Row
+from comity.protocol.pooling.aggregates import Answer, Count, Row
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling.compiler import compile_question
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from studies import INSTITUTE, NORTH, SOUTH, Member, Studies, eventually, policy
 

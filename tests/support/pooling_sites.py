@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from comity.protocol.pooling.answer_checks import decode_answer_file, require_fitting
-from comity.protocol.pooling.figures import Answer, Bins, Cell, Count, Sum
+from comity.protocol.pooling.aggregates import Answer, Bins, Cell, Count, Sum
+from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling.checks import Draft, draft_answer
 from comity.steps.pooling.compiler import compile_question
-from comity.steps.pooling.memory import Memory
+from comity.steps.pooling.disclosure_checks import Draft, draft_answer
+from comity.steps.pooling.response_history import Memory
 from comity.steps.pooling.site_table import Cut, SiteTable
 from comity.steps.tables.pandas_types import pa
 

@@ -6,7 +6,7 @@ import itertools
 import os
 import secrets
 
-from comity.node.home.address import bind_problem
+from comity.node.node_dir.address import bind_problem
 
 PORTS = range(10_000, 14_000)
 """Below the ports that Comity chooses, and those that the system assigns to any program at any time."""

@@ -8,7 +8,7 @@ import pytest
 
 import comity
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
 from comity.steps.engines.connections import opened
 from comity.steps.engines.publishing import PublishResult, publish, require_publishable
 from comity.steps.tables.formats import UnwritableError

@@ -6,17 +6,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from comity.attestation.judgement.lineage import Input
-from comity.attestation.judgement.recognition import translated
-from comity.attestation.machines.carrying import Carrier, PendingVoucher
-from comity.attestation.machines.supporting_records import certificate_records
-from comity.attestation.machines.voucher_signing import decline_of, vouched_state, word_on
+from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.recognition import translated
+from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.voucher_planning import Carrier, PendingVoucher
+from comity.attestation.state_machines.voucher_signing import decline_of, vouched_state, word_on
 from comity.protocol.bodies.execution import Actuation, Crossing, Item, ItemClass, Vouched
 from comity.protocol.bodies.governance import AssetRule, Recognition
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.vouchers import ToVouch, origin_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.vouchers import ToVouch, origin_of
 from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
-from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from world import RULES, START, Organization, World, policy_body
 
 VOUCHED_RULE = """

@@ -16,8 +16,8 @@ from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
-from comity.node.client.forms import ActuationForm, OutputForm, StartForm, StepForm
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ActuationForm, OutputForm, StartForm, StepForm
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
@@ -25,14 +25,14 @@ from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
 from comity.node.core.peer_requests import answer_peer
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.work import actuations, starts
+from comity.node.intents.execution import materializations, starts
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import StoreError
 from comity.protocol.exchange.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord, decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from crashing import BACK_S, Clock, Death, Killed, MortalStore
 from simulation import check_permit
@@ -414,7 +414,7 @@ class Town:
             self.see_stored(name, bytes.fromhex(begun.start))
             content = sha256(f"{begun.start} at {self.time[0]}".encode()).hex()
             form = ActuationForm(intent, begun.start, asset, content, 7, "text/csv")
-            done = self.at(name, lambda core: actuations.actuate(core, form))
+            done = self.at(name, lambda core: materializations.actuate(core, form))
         except Refused as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # Made, and the answer was lost as the node died.

@@ -7,9 +7,9 @@ from typing import Any
 
 from comity.attestation.authority.signing import SigningKey, sign_record
 from comity.protocol.bodies.governance import Epoch, Member
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.identifiers import sha256
 
 MEMBER = "clinic-north.example"
 KEY = SigningKey.from_seed(b"\x01" * 32)

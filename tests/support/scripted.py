@@ -12,8 +12,8 @@ import pandas as pd
 
 import comity
 import command_line
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
 from example_project import list_columns
 from ports import free_ports
 from receivers import Receiver, receiver

@@ -11,7 +11,7 @@ import pandas as pd
 import comity
 from agents import serving
 from comity.node.client import StepAnswer
-from comity.node.client.key_forms import Keys, KeysForm, Recipient, Unwrapper
+from comity.node.client.key_transport import Keys, KeysForm, Recipient, Unwrapper
 from scripted import copy, files, make
 from studies import INSTITUTE, NORTH, Member, Studies, policy
 

@@ -12,7 +12,7 @@ import trio
 
 from api_calls import SOLO, equip
 from comity.node.client import WorkerAccess, worker_access
-from comity.node.home.config import read_config, write_config
+from comity.node.node_dir.config import read_config, write_config
 from command_line import comity
 from houses import RunningHouse, found, street
 from ports import free_ports

@@ -85,7 +85,7 @@ def _list_own_sources_once() -> None:
         }
     )
     code = caller.Code = once(sources.Code)
-    if bridge := sys.modules.get("comity.dagster_bridge.dagster_facts.source_facts"):
+    if bridge := sys.modules.get("comity.dagster_bridge.introspection.asset_sources"):
         bridge.Code = code
 
 

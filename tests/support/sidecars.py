@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 
 from comity.protocol.exchange.sidecar import Sidecar
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import assemble, body_reference, encode_header
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import assemble, body_reference, encode_header
+from comity.protocol.serialization.identifiers import sha256
 from specimens import digest, specimens
 
 

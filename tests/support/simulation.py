@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.tally import full_extents
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester import (
+from comity.attestation.evaluation.tally import full_extents
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.requester import (
     Event,
     IntentFiled,
     NewsArrived,
@@ -32,10 +32,10 @@ from comity.attestation.machines.requester import (
     VoterAbstained,
     WakeAt,
 )
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Permit, Refusal, Vote
 from comity.protocol.bodies.outcome import Mode, Outcome, execute, extent_within, supports
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from world import START, Organization, World
 
 Liar = Callable[["Simulation", Organization, SignedRecord], list[SignedRecord]]
@@ -257,7 +257,7 @@ LIARS: dict[str, Liar] = {"yes_man": yes_man, "naysayer": naysayer, "two_faced":
 def _rewrite(
     organization: Organization, vote: SignedRecord, outcome: Callable[[Any], Outcome]
 ) -> SignedRecord:
-    from comity.protocol.writing.body_decoding import decode_body
+    from comity.protocol.serialization.body_decoding import decode_body
 
     body: Any = decode_body(vote)
     intent = organization.holdings.get(body.intent)

@@ -69,12 +69,18 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation, Outcome
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.vouchers import Destination, RecognisedEpoch, Voucher, VoucherStatement, Word
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.vouchers import (
+    Destination,
+    RecognisedEpoch,
+    Voucher,
+    VoucherStatement,
+    Word,
+)
 from comity.protocol.pooling.records import Offer, Question
-from comity.protocol.writing.encoding import Form, encode
-from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.identifiers import sha256
 
 T0 = 1_800_000_000
 YEAR = 365 * 24 * 3600

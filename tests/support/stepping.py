@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 
-from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
+from comity.node.client.step_schemas import (
+    ActuationForm,
+    InputForm,
+    OutputForm,
+    StartForm,
+    StepAnswer,
+    StepForm,
+)
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.work import actuations, starts
-from comity.protocol.writing.identifiers import sha256
+from comity.node.intents.execution import materializations, starts
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode
 from world import World
 
@@ -58,7 +65,7 @@ async def make(node: RunningNode, answer: StepAnswer, content: bytes, columns: t
         lambda: starts.start(node.core, StartForm(answer.intent, output.asset, output.partition))
     )
     made = await node.service.call(
-        lambda: actuations.actuate(
+        lambda: materializations.actuate(
             node.core,
             ActuationForm(
                 intent=answer.intent,

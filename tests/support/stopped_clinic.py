@@ -18,8 +18,8 @@ from api_calls import make
 from audited import month, until
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import COSIGNS, Verifier, checkpoint_of, cosign, parse_note
-from comity.node.client.audit_forms import AuditClient
-from comity.node.home.home import Home
+from comity.node.client.audit_client import AuditClient
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from houses import short_folder, street
 from older_stores import sql

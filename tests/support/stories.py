@@ -8,9 +8,9 @@ from typing import Any
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.protocol.bodies.execution import Crossing
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.exchange.bundle import Bundle
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from world import FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 
 COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")

@@ -17,8 +17,8 @@ from comity import protocol
 from comity.protocol.bodies.outcome import Extent, ranges_of
 from comity.protocol.limits import INT_MAX, INT_MIN
 from comity.protocol.pooling.terms import Column, Terms
-from comity.protocol.writing.encoding import Form
-from comity.protocol.writing.identifiers import SHOWN
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import SHOWN
 
 for module in pkgutil.walk_packages(protocol.__path__, "comity.protocol."):
     # Whatever else was imported: a form is there once its module is.

@@ -33,14 +33,14 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
-from comity.node.coalition import founding
-from comity.node.home.home import Home
+from comity.node.coalition import epoch_signing
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import HomeContents, read_home_contents, run_node
 from comity.node.store.snapshot import records_of_kind
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import KINDS
 from command_line import comity
 from home_contents import without_fate
 from houses import DEADLINE_S, EarlierClock, LocalTransport, short_folder
@@ -293,15 +293,17 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
             assert not failures, failures
             assert not defects, defects
         for settings in place.glob("*/node.toml"):
-            assert not (strays := without_fate(settings.parent)), f"declare these in node/fates.py: {strays}"
+            assert not (strays := without_fate(settings.parent)), (
+                f"declare these in node/retention_rules.py: {strays}"
+            )
 
 
 @contextmanager
 def founding_in(edition: Edition) -> Generator[None]:
     """Coalitions that are founded inside of it begin in an earlier edition, as under an earlier release."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(founding, "engine_id", lambda _: engine_id(edition))
-        patched.setattr(founding, "vectors_digest", lambda _: vectors_digest(edition))
+        patched.setattr(epoch_signing, "engine_id", lambda _: engine_id(edition))
+        patched.setattr(epoch_signing, "vectors_digest", lambda _: vectors_digest(edition))
         yield
 
 

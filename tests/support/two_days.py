@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from api_calls import approver, make
 from audited import month, run
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from stopped_clinic import Clinic
 
 

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
-from comity.node.facts.automation_credentials import realm_under
+from comity.node.client.step_schemas import (
+    ActuationForm,
+    InputForm,
+    OutputForm,
+    StartForm,
+    StepAnswer,
+    StepForm,
+)
+from comity.node.derived_state.automation_credentials import realm_under
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import credentials_and_tickets
-from comity.node.intents.work import actuations, starts
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.node.intents.execution import materializations, starts
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode
 from world import World
 
@@ -63,7 +70,7 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes) -> bytes:
         size=len(content),
         media_type="text/csv",
     )
-    done = await node.service.call(lambda: actuations.actuate(node.core, form))
+    done = await node.service.call(lambda: materializations.actuate(node.core, form))
     return bytes.fromhex(done.actuation)
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.node.subjects.subject_index import keyed
+from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.data_subjects.subject_index import keyed
 from permits import permit_of
 
 Columns = dict[str, list[Any]]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.attestation.machines.requester import Effect, NewsArrived, SendAsk, TimePassed, WakeAt
-from comity.protocol.writing.envelope import SignedRecord
+from comity.attestation.state_machines.requester import Effect, NewsArrived, SendAsk, TimePassed, WakeAt
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import released, share
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 

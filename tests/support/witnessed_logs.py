@@ -26,7 +26,7 @@ from comity.node.core.identity import Identity
 from comity.node.core.own_log import OwnLog
 from comity.node.core.service import Service
 from comity.node.core.witnessing import WitnessTask
-from comity.node.store.notes import KeptCheckpoint
+from comity.node.store.state_rows import KeptCheckpoint
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.exchange.frames import (
@@ -36,8 +36,8 @@ from comity.protocol.exchange.frames import (
     decode_request,
     encode_frame,
 )
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from crashing import Killed, MortalStore
 from memory_network import MemoryNetwork, MemoryTransport

@@ -14,10 +14,9 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import (
+from comity.attestation.evaluation.passed_checks import ASSET_CHECK
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.requester import (
     Effect,
     IntentFiled,
     Requester,
@@ -28,7 +27,8 @@ from comity.attestation.machines.requester import (
     VoterAbstained,
     WakeAt,
 )
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote, Voter
+from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote, Voter
 from comity.protocol.bodies.execution import (
     Actuation,
     Attestation,
@@ -64,11 +64,11 @@ from comity.protocol.bodies.governance import (
     Taxonomy,
 )
 from comity.protocol.bodies.outcome import Cause
-from comity.protocol.deciding.code_reviews import OUTCOMES, parameters_of
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import binding_of
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.evidence import binding_of
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 
 START = 1_800_000_000
 """The world's present, in whole seconds."""
@@ -428,7 +428,7 @@ class Organization:
         columns = tuple(
             group.columns[i] for first, last in claim.extent.columns for i in range(first, last + 1)
         )
-        from comity.attestation.judgement.lineage import state_after
+        from comity.attestation.evaluation.lineage import state_after
 
         actuation = Actuation(
             salt=NO_SALT,
@@ -563,7 +563,7 @@ class World:
 
 
 def digest_of(body: msgspec.Struct) -> bytes:
-    from comity.protocol.writing.encoding import encode
+    from comity.protocol.serialization.encoding import encode
 
     return sha256(encode(body))
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client.forms import TermForm, VerificationForm
+from comity.node.client.step_schemas import TermForm, VerificationForm
 from comity.node.core.heads import standing_heads
-from comity.node.intents.work import verifications
+from comity.node.intents.execution import verifications
 from comity.node.views import lineage as ancestry
 from comity.node.views.version_reports import reports_on
 from nodes import RunningNode

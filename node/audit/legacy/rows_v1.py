@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.evaluation.approvals import DECLINED
 from comity.node.audit.adverse_records import Findings
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.rows import Row

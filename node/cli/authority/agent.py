@@ -12,17 +12,17 @@ import typer
 from comity.node.cli.authority.credential import RequestsOption, RowsOption, state_label
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted, minute, short, when
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
 from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client.agent_client import AgentClient
-    from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails
+    from comity.node.client.agent_schemas import AgentCall, AgentCredential, AgentDetails
     from comity.node.signing.agents import Narrowing, Owner
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app("agent", "Monitor agents' requests, and suspend, resume, or restrict agents.")
 
@@ -216,7 +216,7 @@ def suspend(
     its work in progress. Other members do the same as soon as they receive the suspension. If the agent has
     delegated its authority to other agents, they are also suspended.
     """
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     if bool(name) == every:
         raise ConfigError("Specify either one agent or --all.")

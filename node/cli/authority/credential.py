@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import typer
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, minute, short, when
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
     ListOptions,
@@ -23,13 +24,12 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, warn
-from comity.node.cli.terminal.words import counted, minute, short, when
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import CredentialEntry, RevocationEntry, RevokedRecord
-    from comity.node.signing.hand import Hand
+    from comity.node.client.governance_responses import CredentialEntry, RevocationEntry, RevokedRecord
+    from comity.node.signing.context import Hand
     from comity.protocol.bodies.governance import Credential
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.protocol.serialization.envelope import SignedRecord
 
 
 class Action(StrEnum):
@@ -269,7 +269,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
         named: whether the user named the assets. By default they are all assets of the organization.
     """
     from comity.node.signing.known_names import known_names
-    from comity.protocol.deciding.extracts import source_of
+    from comity.protocol.decision_inputs.extracts import source_of
 
     known = known_names(hand)
     warnings: list[str] = []
@@ -285,7 +285,7 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
 
 
 def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
-    from comity.protocol.deciding.extracts import source_of
+    from comity.protocol.decision_inputs.extracts import source_of
 
     named = [f"extracts of {source_of(asset)}" if source_of(asset) else asset for asset in body.assets]
     console.print(f"Credential {record.id.hex()}")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, short, when
 from comity.node.cli.terminal.options import (
     CommonOptions,
     JsonOption,
@@ -19,13 +20,12 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.cli.terminal.words import counted, short, when
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.maintenance.key_renewal import KeyRenewal
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app("key", "Create keys for people and agents, and replace lost or stolen keys.")
 NODE: Final = "node"
@@ -64,8 +64,8 @@ def key_new(
     organization uses the public key file to issue a credential. The private key stays with the person or
     agent and is never needed by anyone else, including nodes.
     """
-    from comity.node.home.keystore import companion, create_key
-    from comity.node.signing.hand import passphrase_from
+    from comity.node.node_dir.keystore import companion, create_key
+    from comity.node.signing.context import passphrase_from
 
     secret = passphrase_from(passphrase_file)(file) if encrypt else None
     key = create_key(file, passphrase=secret)
@@ -125,8 +125,8 @@ def key_show(
     out after 60 seconds, which you can change with COMITY_KEY_TIMEOUT_S.
     """
     from comity.node.coalition.next_epoch_drafts import read_keys
-    from comity.node.home import remembered_devices
-    from comity.node.home.keystore import public_value
+    from comity.node.node_dir import remembered_devices
+    from comity.node.node_dir.keystore import public_value
 
     hand = at.hand(passphrase_file)
     place = hand.place(key)
@@ -234,7 +234,7 @@ def stolen(
 
 def _time_of_theft(since: str) -> int:
     """Parse `--since` to seconds since 1970. Refuse a future time: the thief's signatures until then would count."""
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     doubted = seconds_of("--since", since)
     if doubted > now():
@@ -247,9 +247,9 @@ def _time_of_theft(since: str) -> int:
 def _renew_node_key(
     at: SigningOptions, *, days: int, since: int | None = None, again: Sequence[str] = ()
 ) -> None:
-    from comity.node.home.home import ORGANIZATION_KEY
-    from comity.node.home.restore_note import confirm_command, read_restores, undone_by
     from comity.node.maintenance.key_renewal import KeyTheft, has_dropped_key, renew
+    from comity.node.node_dir.node_directory import ORGANIZATION_KEY
+    from comity.node.node_dir.restore_history import confirm_command, read_restores, undone_by
 
     hand = at.hand()
     theft = KeyTheft(since) if since is not None else None
@@ -356,8 +356,8 @@ def say_renewed(out: Console, hand: Hand, renewed: KeyRenewal) -> None:
 
 def _replace_holder_key(at: SigningOptions, whose: str, new: Path | None, *, reason: str, since: int) -> None:
     from comity.node.maintenance.lost_keys import replace_key
+    from comity.node.signing.context import credential_body
     from comity.node.signing.counterparts import hands_of
-    from comity.node.signing.hand import credential_body
 
     if whose == ORGANIZATION:
         raise ConfigError(

@@ -10,10 +10,10 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.options import HomeOption, JsonOption, argument, hand_of, option
 from comity.node.cli.terminal.output import show_lines
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def seal(
     to interrupt the command and run it again. The node must be running. For a bucket, storage credentials are
     read from the environment. Exits with status 1 if any file could not be sealed.
     """
-    from comity.node.home.sealing_secrets import sealing_secret
+    from comity.node.node_dir.sealing_secrets import sealing_secret
     from comity.steps.storage.files import sealing_in_place
 
     hand = hand_of(home, None)
@@ -85,8 +85,8 @@ def unseal(
     record of the decryption. It is safe to interrupt the command and run it again. Exits with status 1 if any
     file could not be decrypted.
     """
-    from comity.node.home.sealing_secrets import all_secrets
     from comity.node.maintenance.backup import sealing_secrets_in
+    from comity.node.node_dir.sealing_secrets import all_secrets
     from comity.protocol.exchange.sealing import secret_id
     from comity.steps.storage.files import sealing_in_place
 

@@ -13,7 +13,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app()
 
@@ -50,9 +50,9 @@ def share(
     Anyone who has the key can test whether a pseudonym belongs to a given person. Send it to the other owners
     over a private channel, and never give it to the recipients of the tables.
     """
-    from comity.node.client.value_forms import key_id
-    from comity.node.home.data_keys import SECRET_BYTES, shared_key, shared_key_file
-    from comity.node.home.private_files import write_file
+    from comity.node.client.permit_values import key_id
+    from comity.node.node_dir.data_keys import SECRET_BYTES, shared_key, shared_key_file
+    from comity.node.node_dir.private_files import write_file
     from comity.node.signing.known_names import wanted_purpose_warnings
 
     hand = at.hand()
@@ -83,8 +83,8 @@ def take(
     new: Annotated[bool, flag("--new", "Replace your existing key for the same purpose.")] = False,
 ) -> None:
     """Import a pseudonymization key shared by another owner, so that your pseudonyms match theirs."""
-    from comity.node.client.value_forms import key_id
-    from comity.node.home.data_keys import read_shared_key_file, shared_key
+    from comity.node.client.permit_values import key_id
+    from comity.node.node_dir.data_keys import read_shared_key_file, shared_key
 
     hand = at.hand()
     hand.require_made()
@@ -112,9 +112,9 @@ def _coalition_ids_for_key(hand: Hand, named: str, purpose: str, *, is_new: bool
         Refused: several could be meant, or the home has none of that name.
     """
     from comity.node.client.coalition_choice import chosen
-    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.memberships import memberships
-    from comity.node.home.data_keys import has_only_unbound
+    from comity.node.node_dir.data_keys import has_only_unbound
 
     joined = [entry for entry in memberships(hand.home) if entry.file.epochs]
     if not joined or (not named and not is_new and has_only_unbound(hand.home, purpose)):
@@ -133,8 +133,8 @@ def _coalition_ids_for_key(hand: Hand, named: str, purpose: str, *, is_new: bool
 
 def _store_shared_key(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
     """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
-    from comity.node.home.data_keys import shared_key, shared_place
-    from comity.node.home.private_files import write_file
+    from comity.node.node_dir.data_keys import shared_key, shared_place
+    from comity.node.node_dir.private_files import write_file
 
     home, unbound = hand.home, shared_place(hand.home, purpose)
     if shared_key(home, purpose, coalitions) != key:

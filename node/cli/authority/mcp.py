@@ -43,10 +43,10 @@ def mcp(
         )
     from comity.node.cli.authority.mcp_server import Caller, serve
     from comity.node.client.agent_client import AgentClient
-    from comity.node.home.home import find_home
-    from comity.node.home.keystore import author_from_key
-    from comity.node.home.private_files import read_file
-    from comity.node.signing.hand import passphrase_from
+    from comity.node.node_dir.keystore import author_from_key
+    from comity.node.node_dir.node_directory import find_home
+    from comity.node.node_dir.private_files import read_file
+    from comity.node.signing.context import passphrase_from
 
     author = author_from_key(key, "", passphrase=passphrase_from(passphrase_file))
     beside = key.with_name(f"{key.name.removesuffix('.pem')}.env")

@@ -24,13 +24,13 @@ from comity import __version__
 from comity.attestation.authority.authoring import Author
 from comity.node.cli.terminal.errors import described
 from comity.node.client.agent_client import AgentClient, Cancel
-from comity.node.client.agent_forms import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
+from comity.node.client.agent_schemas import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
 from comity.node.client.problems import Refused
 from comity.node.client.published_names import publish_references, publish_schemas
 from comity.node.messages.escaping import json_line
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
 from comity.protocol.errors import ComityError
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.serialization.name_escaping import AssetName
 
 PROGRESS_S: Final = 5.0
 INSTRUCTIONS: Final = (

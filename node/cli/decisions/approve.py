@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.decisions.intent_words import say_intent
+from comity.node.cli.decisions.intent_output import say_intent
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.options import (
@@ -26,9 +26,9 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.attestation.authority.authoring import Author
-    from comity.node.client.answers import IntentDetails
-    from comity.node.signing.hand import Hand
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.node.client.responses import IntentDetails
+    from comity.node.signing.context import Hand
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app()
 
@@ -83,7 +83,7 @@ def approve(
     If you withdraw an approval, past decisions remain valid, but no new work can start under a permit that
     depended on that approval.
     """
-    from comity.node.signing.asking import approval_notes, shown_intent
+    from comity.node.signing.approvals_and_tickets import approval_notes, shown_intent
 
     hand = at.hand(passphrase_file)
     intent_id = hand.id_of(intent, "intent")
@@ -140,7 +140,7 @@ def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecor
 
 def _signed_answer(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
     """Return the approval, or, if there is a reason, the record that declines it."""
-    from comity.node.signing.asking import approval, declining
+    from comity.node.signing.approvals_and_tickets import approval, declining
 
     try:
         if decline is not None:
@@ -168,7 +168,7 @@ def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_j
 
 def _require_declinable(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
     """Refuse a reason that cannot be signed, and a key whose approval under this credential counts and helps."""
-    from comity.node.signing.asking import require_reason
+    from comity.node.signing.approvals_and_tickets import require_reason
 
     require_reason(reason)
     helps = (row for row in shown["approvals"] if row["state"] == "counts" and not row["why"])
@@ -203,7 +203,7 @@ def _withdraw_answers(
     hand: Hand, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
 ) -> None:
     """Withdraw this key's answers to an intent: each approval that counts, and each record that declines it."""
-    from comity.node.signing.asking import withdrawal
+    from comity.node.signing.approvals_and_tickets import withdrawal
 
     shown = hand.reader().intent(intent_id)
     holder = hand.holder(key, _credential_for(hand, credential, hand.record(intent_id)))

@@ -10,7 +10,7 @@ from comity.node.cli.terminal.output import Console, show
 from comity.node.client.problems import Refused
 
 if TYPE_CHECKING:
-    from comity.node.messages.catalogue import CausePage
+    from comity.node.messages.catalog import CausePage
 
 app = new_app()
 
@@ -32,7 +32,7 @@ def cause(
     This command works offline and does not need a node. It explains only Comity's built-in codes. For a
     custom code that a policy rule defines, ask the policy's author or run `comity coalition show --full`.
     """
-    from comity.node.messages.catalogue import near, pages
+    from comity.node.messages.catalog import near, pages
 
     if code is None:
         rows = [{"code": name, "families": list(map(plain_page, listed))} for name, listed in pages().items()]
@@ -72,7 +72,7 @@ def plain_page(page: CausePage) -> dict[str, Any]:
 
 
 def _say_codes(out: Console) -> None:
-    from comity.node.messages.catalogue import FAMILIES, pages
+    from comity.node.messages.catalog import FAMILIES, pages
 
     for family, what in FAMILIES.items():
         out.print(f"{family}: {what}")
@@ -81,8 +81,8 @@ def _say_codes(out: Console) -> None:
 
 
 def _say_page(out: Console, page: CausePage) -> None:
-    from comity.node.messages.catalogue import FAMILIES
-    from comity.node.messages.sentences import example_of
+    from comity.node.messages.catalog import FAMILIES
+    from comity.node.messages.reason_text import example_of
 
     effect = f"; {page.effect} the step" if page.effect in ("refuses", "defers") else ""
     out.print(f"{page.code} ({FAMILIES[page.family]}{effect})")

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.decisions.intent_words import say_intent
+from comity.node.cli.decisions.intent_output import say_intent
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.terminal.formatting import counted, minute, short, statement_text, when
 from comity.node.cli.terminal.options import (
     CommonOptions,
     DaysOption,
@@ -22,13 +23,12 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.cli.terminal.words import counted, minute, short, statement_text, when
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.code_reviews import AssetSource, CodeSelection, StatementOptions
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app("code", "Sign code reviews and authorship statements, and show who has signed them.")
 

@@ -6,16 +6,16 @@ from typing import Annotated
 
 import typer
 
-from comity.node.cli.decisions.decision_words import say_decision
+from comity.node.cli.decisions.decision_output import say_decision
 from comity.node.cli.decisions.evaluation_traces import say_traces
-from comity.node.cli.decisions.intent_words import ID_DIGITS, RUN_DIGITS, slots_of
+from comity.node.cli.decisions.intent_output import ID_DIGITS, RUN_DIGITS, slots_of
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import minute
 from comity.node.cli.terminal.listing import assets_wanted, page_of, show_list
 from comity.node.cli.terminal.options import CommonOptions, ListOptions, argument, flag
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import minute
 
 app = new_app("decision", "List and inspect decisions (permits and refusals) and their votes.")
 

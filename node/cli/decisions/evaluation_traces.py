@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.node.cli.terminal.formatting import counted, short, slot_of, statement_text, term, when
 from comity.node.cli.terminal.output import Console
-from comity.node.cli.terminal.words import counted, short, slot_of, statement_text, term, when
 
 if TYPE_CHECKING:
-    from comity.node.client.reason_answers import (
+    from comity.node.client.explanation_responses import (
         DecisionWorkings,
         JudgedClass,
         JudgedOutcome,
@@ -92,7 +92,7 @@ def _say_working(out: Console, working: Any) -> None:
 
 
 def _why_uncounted(code: str) -> str:
-    from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
+    from comity.node.messages.reason_text import NOT_COUNTED, cause_sentence
 
     return NOT_COUNTED.get(code) or cause_sentence(code, {}) or code
 

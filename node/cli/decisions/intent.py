@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.decisions.intent_words import (
+from comity.node.cli.decisions.intent_output import (
     ID_DIGITS,
     RUN_DIGITS,
     say_explained,
@@ -19,6 +19,7 @@ from comity.node.cli.decisions.intent_words import (
 )
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import minute
 from comity.node.cli.terminal.listing import assets_wanted, page_of, show_listed
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -32,12 +33,11 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import show, show_lines, warn
-from comity.node.cli.terminal.words import minute
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
     from comity.node.signing.step_options import StepOptions
 
 

@@ -21,8 +21,8 @@ from comity.node.cli.terminal.output import show_lines, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.node.signing.context import Hand
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app()
 
@@ -95,9 +95,9 @@ def ticket(
     With --out, the ticket is written to a file, which your pipeline can present to the node when it requests
     permits for the run's steps. If you also pass the credential as a file, the command does not need a node.
     """
-    from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.approvals_and_tickets import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.context import credential_body
     from comity.node.signing.counterparts import credentials_for_run, holder_under
-    from comity.node.signing.hand import credential_body
 
     hand = at.hand(passphrase_file)
     held, *others = credentials_for_run(hand, credential)
@@ -133,7 +133,7 @@ def ticket(
 
 def _deliver_tickets(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
     """Give the tickets of a run, one for each coalition, to the node or to a file."""
-    from comity.node.home.private_files import write_file
+    from comity.node.node_dir.private_files import write_file
 
     if out is not None:
         write_file(out, b"".join(record.encoded() for record in tickets), replace=force)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.cli.decisions.intent_words import say_waiting
+from comity.node.cli.decisions.intent_output import say_waiting
 from comity.node.cli.membership.coalition_proposals import say_proposals
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_list

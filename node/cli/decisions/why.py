@@ -10,9 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
-from comity.node.cli.decisions.decision_words import say_decided, say_term
+from comity.node.cli.decisions.decision_output import say_decided, say_term
 from comity.node.cli.decisions.evaluation_traces import say_checks
-from comity.node.cli.decisions.intent_words import (
+from comity.node.cli.decisions.intent_output import (
     VOTES,
     because_open,
     cannot_begin,
@@ -33,26 +33,26 @@ from comity.node.cli.decisions.why_asset_states import (
     narrowed_to,
     verdict_on_asset,
 )
-from comity.node.cli.decisions.why_first_line import first_line
+from comity.node.cli.decisions.why_summary import first_line
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import short, slot_of, statement_text, term, when
 from comity.node.cli.terminal.invocation import Verbatim, running
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import short, slot_of, statement_text, term, when
 from comity.node.client.problems import NAME_BYTES_MAX, first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_sentence
-from comity.protocol.deciding.value_obligations import columns_of
+from comity.protocol.decision_inputs.value_obligations import columns_of
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import AssetName, has_member
+from comity.protocol.serialization.name_escaping import AssetName, has_member
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
-    from comity.node.client.code_forms import CodeStatement
-    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
-    from comity.node.client.version_answers import WrongVersionDetails
-    from comity.node.messages.catalogue import CausePage, Family
+    from comity.node.client.code_schemas import CodeStatement
+    from comity.node.client.explanation_responses import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
+    from comity.node.client.responses import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
+    from comity.node.client.version_responses import WrongVersionDetails
+    from comity.node.messages.catalog import CausePage, Family
 
 app = new_app()
 
@@ -219,7 +219,7 @@ def _knows_nothing(reasons: Reasons) -> bool:
 
 def _cause_pages(reasons: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
     """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
-    from comity.node.messages.catalogue import pages
+    from comity.node.messages.catalog import pages
 
     codes: set[str] = {term["code"] for step in reasons["unasked"] for term in step["causes"]}
     codes |= {code for refusal in reasons["refused"] for code in refusal["codes"]}
@@ -277,7 +277,7 @@ def _say_why(
 
 
 def _say_refused(out: Console, reasons: Reasons, printed: list[str]) -> None:
-    from comity.node.messages.catalogue import page_for
+    from comity.node.messages.catalog import page_for
     from comity.protocol.pooling.records import is_answer
 
     for refusal in reasons["refused"]:
@@ -312,7 +312,7 @@ def _refusal_heading(refusal: BridgeRefusal) -> str:
 
 def _say_unasked(out: Console, step: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
-    from comity.node.messages.sentences import STANDINGS
+    from comity.node.messages.reason_text import STANDINGS
 
     out.print(f"Step {named(step['step'])}: {step['standing']} ({STANDINGS[step['standing']]})")
     out.print(f"  requested: {slots_of(step['assets'])}, waiting since {when(step['at'])}")
@@ -438,7 +438,7 @@ def _say_why_wrong(out: Console, wrong: WrongVersionDetails) -> None:
 
 def _say_request(out: Console, request: ReasonIntent, reasons: Reasons, *, full: bool) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
-    from comity.node.messages.sentences import STANDINGS
+    from comity.node.messages.reason_text import STANDINGS
 
     asked, decided = request["intent"], request["decision"]
     standing: str = asked["standing"]

@@ -8,24 +8,30 @@ from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 from typing import TYPE_CHECKING, Final
 
-from comity.node.cli.decisions.intent_words import MODES, cannot_begin, declared_for, is_decisive
-from comity.node.cli.terminal.words import slot_of, term
+from comity.node.cli.decisions.intent_output import MODES, cannot_begin, declared_for, is_decisive
+from comity.node.cli.terminal.formatting import slot_of, term
 from comity.node.messages.escaping import named
 from comity.protocol.bodies.engine_media_types import withheld_in_words
-from comity.protocol.deciding.column_classes import names_among
-from comity.protocol.deciding.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.value_obligations import (
+    COARSER,
+    CONDITIONS,
+    FIXED,
+    PSEUDONYM,
+    columns_of,
+)
+from comity.protocol.serialization.name_escaping import column_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import IntentDetails, PermittedPart, Term, VoteCause
-    from comity.node.client.forms import ModeForm
-    from comity.node.client.reason_answers import (
+    from comity.node.client.explanation_responses import (
         BridgeRefusal,
         ReasonIntent,
         Reasons,
         WorkRecord,
         WrittenVersion,
     )
+    from comity.node.client.responses import IntentDetails, PermittedPart, Term, VoteCause
+    from comity.node.client.step_schemas import ModeForm
 
 DROPPED: Final = "dropped"
 OUTDATED: Final = "A stricter policy is now active, so rematerialize the asset."

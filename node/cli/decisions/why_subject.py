@@ -8,16 +8,16 @@ from typing import Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted, short, slot_of, when
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import counted, short, slot_of, when
-from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
-from comity.node.home.subject_indexes import search
+from comity.node.client.subject_index_schemas import DecisionInput, SubjectDecision, SubjectReport
+from comity.node.data_subjects.subject_client import indexed_versions
+from comity.node.data_subjects.subject_index import subject_text
 from comity.node.messages.escaping import named
-from comity.node.subjects.subject_client import indexed_versions
-from comity.node.subjects.subject_index import subject_text
+from comity.node.node_dir.subject_indexes import search
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import asset_and_partition
+from comity.protocol.serialization.name_escaping import asset_and_partition
 
 INPUTS_SHOWN_MAX: Final = 10
 

@@ -11,20 +11,20 @@ import typer
 
 from comity.attestation.authority.authoring import Author
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import when
 from comity.node.client.coalition_choice import present
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
-from comity.node.coalition.founding import certificate_for, sign_draft
+from comity.node.coalition.epoch_signing import certificate_for, sign_draft
+from comity.node.coalition.file_verification import verified
 from comity.node.coalition.memberships import home_coalitions
-from comity.node.coalition.verifying import verified
 from comity.node.maintenance.joining import join_coalition
-from comity.node.signing.hand import Hand, now
+from comity.node.signing.context import Hand, now
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.errors import ComityError, ConfigError, DeviceError
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 
 
 def renew_certificates(at: SigningOptions, days: int) -> None:

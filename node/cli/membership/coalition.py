@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.membership.coalition_invite import AutomationOption, ExpectKeyOption
-from comity.node.cli.membership.coalition_proposals import require_proposal_file
-from comity.node.cli.membership.coalition_words import (
+from comity.node.cli.membership.coalition_output import (
     RULE_WARNINGS_MAX,
     say_changes,
     say_drafted,
@@ -20,8 +19,10 @@ from comity.node.cli.membership.coalition_words import (
     say_standing,
     say_warnings,
 )
+from comity.node.cli.membership.coalition_proposals import require_proposal_file
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
+from comity.node.cli.terminal.formatting import short
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -37,13 +38,12 @@ from comity.node.cli.terminal.options import (
     require_free,
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, show_rows
-from comity.node.cli.terminal.words import short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app("coalition", "Create, join, change, or leave a coalition.")
 
@@ -126,12 +126,12 @@ def new(
     from comity.node.cli.membership.draft_consequences import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
     from comity.node.coalition.epoch_view import standing_of
-    from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.name_warnings import name_warnings, require_members
     from comity.node.coalition.warnings import warning
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     require_free(out, force=force)
     hand = at.hand()
@@ -493,8 +493,8 @@ def roots(
     """
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.verifying import verified
-    from comity.node.home.private_files import PUBLIC, write_file
+    from comity.node.coalition.file_verification import verified
+    from comity.node.node_dir.private_files import PUBLIC, write_file
 
     require_free(out, force=force)
     hand = at.hand()

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from comity.node.cli.membership.coalition_words import say_drafted
+from comity.node.cli.membership.coalition_output import say_drafted
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.options import (
@@ -27,7 +27,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.attestation.authority.authoring import Author
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app()
 
@@ -50,11 +50,11 @@ def _draft(
     from comity.node.cli.membership.draft_consequences import consequences
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_signing import sign_draft
     from comity.node.coalition.epoch_view import changes_of, standing_of
-    from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.name_warnings import epoch_warnings
     from comity.node.coalition.signed_successors import note_drafted
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     held = hand.coalition()
     author = hand.organization(at.organization_key, held.coalition)
@@ -178,7 +178,7 @@ def upgrade(
     packages match published values. Steps can reach tiers 2 and 3 only if the coalition has a publisher.
     """
     from comity.attestation.bundles.engine_ids import engine_id
-    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.name_warnings import require_members
     from comity.node.coalition.next_epoch_drafts import Changes, draft_successor
 
@@ -228,8 +228,8 @@ def rekey(
     """
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.next_epoch_drafts import draft_keys, read_keys
-    from comity.node.home.remembered_devices import recalled, remember, remembered
-    from comity.node.home.signing_devices import Device
+    from comity.node.node_dir.remembered_devices import recalled, remember, remembered
+    from comity.node.node_dir.signing_devices import Device
 
     require_free(out, force=force)
     hand = at.hand()
@@ -331,7 +331,7 @@ def leave(
 def _leave_at_once(at: CommonOptions) -> None:
     """Note in the home that the organization has left, unless this is its only coalition. A running node sees it."""
     from comity.node.coalition.memberships import memberships
-    from comity.node.home.private_files import write_file
+    from comity.node.node_dir.private_files import write_file
 
     hand = at.hand()
     file = hand.coalition()
@@ -354,7 +354,7 @@ def _leave_at_once(at: CommonOptions) -> None:
 
 
 def _draft_without(at: SigningOptions, member: str, out: Path, *, force: bool) -> None:
-    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.next_epoch_drafts import draft_successor
 
     require_free(out, force=force)
@@ -410,10 +410,10 @@ def succeed(
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.epoch_signing import draft_genesis, sign_draft
     from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
-    from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import NamedPolicy
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     require_free(out, force=force)
     hand, cards = at.hand(), [read_card(path) for path in card]

@@ -185,7 +185,7 @@ def invite(
     """
     from comity.node.cli.membership.invitation_rules import Founding
     from comity.node.cli.membership.invitation_steps import expected_fingerprint
-    from comity.node.cli.membership.inviting import invite_founders, run_invitation
+    from comity.node.cli.membership.inviter import invite_founders, run_invitation
     from comity.node.cli.membership.sample_tables import proposed_tables
 
     if fingerprint is not None and not member:

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
+from comity.node.cli.terminal.formatting import counted, when
 from comity.node.cli.terminal.options import CommonOptions, argument, number, option
 from comity.node.cli.terminal.output import Console, show, table, warn
-from comity.node.cli.terminal.words import counted, when
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SIGNING_S_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import EpochProposal
+    from comity.node.client.governance_responses import EpochProposal
     from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app()
 
@@ -71,8 +71,8 @@ def propose(
     members must sign.
     """
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.verifying import require_author, verified
-    from comity.node.signing.hand import now
+    from comity.node.coalition.file_verification import require_author, verified
+    from comity.node.signing.context import now
 
     content = read_coalition(file)
     hand = at.hand().within(content.coalition)
@@ -135,7 +135,7 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     Without ballots, a withdrawn draft may still be signed, with a warning. `deed` is `sign` or `propose`.
     """
     from comity.node.client import NodeError
-    from comity.node.coalition.founding import is_by_ballot
+    from comity.node.coalition.epoch_signing import is_by_ballot
 
     held = hand.coalition() if hand.home.coalition.exists() else None
     if held is None or file.draft is None or held.coalition != file.coalition:
@@ -173,7 +173,7 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
 
 def require_proposal_file(hand: Hand, file: Path) -> None:
     """Refuse the path of a proposal's file that the node has removed, because the proposal is over."""
-    from comity.node.home.home import Home
+    from comity.node.node_dir.node_directory import Home
 
     folders = {home.proposals.resolve() for home in (Home(hand.home.path), *hand.home.coalitions())}
     if file.resolve().parent in folders and not file.exists():
@@ -186,7 +186,7 @@ def require_proposal_file(hand: Hand, file: Path) -> None:
 
 def submit_draft(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
-    from comity.node.client.governance_forms import ProposalForm
+    from comity.node.client.governance_schemas import ProposalForm
     from comity.node.coalition.signed_successors import note_sent
 
     newest = file.newest
@@ -244,7 +244,7 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
     on it in a ballot. If you decline another member's proposal, it can still take effect if enough other
     members sign it.
     """
-    from comity.node.client.governance_forms import DeclineForm
+    from comity.node.client.governance_schemas import DeclineForm
 
     hand = at.hand()
     draft = _whole_draft_id(proposal, [entry["draft"] for entry in hand.reader().proposals()])
@@ -254,7 +254,7 @@ def withdraw(at: CommonOptions, proposal: ProposalArgument, reason: ReasonOption
 
 def _whole_draft_id(text: str, drafts: Sequence[str]) -> str:
     """The id of the one proposal that begins with these digits. The file of a proposal has them as its name."""
-    from comity.node.signing.hand import PREFIX_MIN
+    from comity.node.signing.context import PREFIX_MIN
 
     text = Path(text).stem if text.endswith(".toml") else text
     matches = [draft for draft in drafts if len(text) >= PREFIX_MIN and draft.startswith(text.lower())]
@@ -284,7 +284,7 @@ def say_proposals(out: Console, hand: Hand, proposals: Sequence[EpochProposal]) 
 
 
 def _say_proposal(out: Console, hand: Hand, proposal: Any) -> None:
-    from comity.node.maintenance.kept_proposals import proposal_file
+    from comity.node.maintenance.proposal_files import proposal_file
 
     why = f" ({proposal['reason']})" if proposal["reason"] else ""
     out.print(

@@ -8,19 +8,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.cli.membership.coalition_proposals import (
-    newcomers_of,
-    require_open,
-    require_proposal_file,
-    submit_draft,
-)
-from comity.node.cli.membership.coalition_words import (
+from comity.node.cli.membership.coalition_output import (
     RULE_WARNINGS_MAX,
     say_changes,
     say_governance,
     say_slow_draft,
     say_standing,
     say_warnings,
+)
+from comity.node.cli.membership.coalition_proposals import (
+    newcomers_of,
+    require_open,
+    require_proposal_file,
+    submit_draft,
 )
 from comity.node.cli.membership.draft_consequences import consequences
 from comity.node.cli.membership.invitation_steps import expected_digits, key_line
@@ -29,18 +29,18 @@ from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, joined_messages, show, show_lines
 from comity.node.client import NodeError
-from comity.node.client.governance_answers import EpochProposal
+from comity.node.client.governance_responses import EpochProposal
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
+from comity.node.coalition.epoch_signing import epoch_of, sign_draft
 from comity.node.coalition.epoch_view import bodies_missing, changes_of, governance_of, standing_of
-from comity.node.coalition.founding import epoch_of, sign_draft
+from comity.node.coalition.file_verification import require_author, verified
 from comity.node.coalition.memberships import home_coalitions, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
 from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent_signature
-from comity.node.coalition.verifying import require_author, verified
-from comity.node.maintenance.kept_proposals import proposal_file
+from comity.node.maintenance.proposal_files import proposal_file
 from comity.node.messages.escaping import word
-from comity.node.signing.hand import Hand, is_prefix, now
+from comity.node.signing.context import Hand, is_prefix, now
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError
 

@@ -6,21 +6,21 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.node.cli.terminal.words import counted
+from comity.node.cli.terminal.formatting import counted
 from comity.node.client import NodeError
+from comity.node.client.list_filters import LIMIT_MAX, Selection
 from comity.node.client.problems import first_of
-from comity.node.client.selections import LIMIT_MAX, Selection
 from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of
 from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.memberships import taken_part_in
-from comity.node.signing.hand import Hand
+from comity.node.signing.context import Hand
 from comity.protocol.bodies.governance import Epoch
-from comity.protocol.deciding.editions import CHANGES, engine_for
+from comity.protocol.decision_inputs.editions import CHANGES, engine_for
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import assets_as_written
 
 ALL_RECORDS: Final = (
     "This is your organization's single-member coalition. Any partner you admit can access all of its"

@@ -12,9 +12,9 @@ from comity.attestation.bundles.engine_ids import NEWEST, engine_id
 from comity.node.cli.membership import invitation_steps as steps
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import joined_messages, warn
-from comity.node.client.export_forms import REVIEW
+from comity.node.client.export_schemas import REVIEW
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
-from comity.node.coalition import founding as drafts
+from comity.node.coalition import epoch_signing as drafts
 from comity.node.coalition.fault_tolerance import absence_tolerated
 from comity.node.coalition.governance_files import PolicySource, read_policies, read_taxonomy, warnings_of
 from comity.node.coalition.initial_policy import RULES_FILE, TAXONOMY_FILE, shared_files, write_missing
@@ -23,11 +23,11 @@ from comity.node.coalition.shared_policy_file import is_folder_name
 from comity.node.coalition.table_terms import table_doubts, terms_in_words
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.governance import Taxonomy
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import Code as Word
-from comity.protocol.writing.identifiers import ShortText, has_form
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.identifiers import Code as Word
+from comity.protocol.serialization.identifiers import ShortText, has_form
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,22 +13,22 @@ import typer
 
 from comity.attestation.bundles.roots import FINGERPRINT_DIGITS_MIN
 from comity.node.cli.terminal.errors import confirmed_afresh, described
+from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_json
-from comity.node.cli.terminal.words import when
 from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
 from comity.node.coalition.epoch_view import policies_of, standing_of, taxonomy_of
 from comity.node.coalition.invitation_fingerprint import FINGERPRINT_DIGITS, founders_fingerprint, in_groups
-from comity.node.home.address import is_local
 from comity.node.maintenance.joining import JoinResult, join_coalition
 from comity.node.maintenance.new_coalition import AUTOMATION
 from comity.node.messages.escaping import word
+from comity.node.node_dir.address import is_local
+from comity.node.signing.context import Hand
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.hand import Hand
 from comity.protocol.bodies.governance import Member, PublicKey, Taxonomy
 from comity.protocol.errors import ComityError, ConfigError
 

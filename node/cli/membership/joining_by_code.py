@@ -16,24 +16,25 @@ from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine_ids import ENGINES, NEWEST
 from comity.attestation.bundles.roots import fingerprint
-from comity.gossip.guests import VisitError, guest_key
+from comity.gossip.invitees import VisitError, guest_key
 from comity.gossip.transport import Fault
 from comity.node.cli.membership import invitation_steps as steps
-from comity.node.cli.membership.coalition_words import RULE_WARNINGS_MAX, say_governance, say_warnings
+from comity.node.cli.membership.coalition_output import RULE_WARNINGS_MAX, say_governance, say_warnings
 from comity.node.cli.membership.draft_consequences import newly_shared
+from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, warn
 from comity.node.cli.terminal.progress import ProgressLine, work
-from comity.node.cli.terminal.words import when
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, parse_coalition
+from comity.node.coalition.epoch_signing import certificate_for, epoch_of, sign_draft
 from comity.node.coalition.epoch_view import bodies_missing, governance_of, policies_of, taxonomy_of
 from comity.node.coalition.fault_tolerance import absence_tolerated
-from comity.node.coalition.founding import certificate_for, epoch_of, sign_draft
+from comity.node.coalition.file_verification import verified
 from comity.node.coalition.invitation_code import Code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
-from comity.node.coalition.invitation_forms import (
+from comity.node.coalition.invitation_messages import (
     Answer,
     Folder,
     Founders,
@@ -46,11 +47,10 @@ from comity.node.coalition.invitation_forms import (
 from comity.node.coalition.invitations import PENDING_S_MAX
 from comity.node.coalition.memberships import memberships, require_new_name
 from comity.node.coalition.name_warnings import epoch_warnings, rule_warnings
-from comity.node.coalition.verifying import verified
-from comity.node.home.peer_proxy import connector
-from comity.node.signing.hand import Hand, now
+from comity.node.node_dir.peer_proxy import connector
+from comity.node.signing.context import Hand, now
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 
 ANSWER_S: Final = 60.0
 """The timeout of one request. An answer can have 4 MiB."""
@@ -264,7 +264,7 @@ class _Visit:
             trio.run(replace(self, has_answered=False)._until, "", request, ProgressLine("", None))  # noqa: SLF001  a copy
 
     async def _until(self, stage: str, request: Request, shown: ProgressLine) -> Answer:
-        from comity.gossip.libp2p_guests import visit
+        from comity.gossip.libp2p_invitees import visit
 
         code, began = self.code, trio.current_time()
         is_warned, proxy = False, connector(self.hand.home.path, self.hand.config())

@@ -8,11 +8,11 @@ from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comity.node.coalition.personal_names import looking_personal
+from comity.node.coalition.personal_column_names import looking_personal
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import LEAST_GROUP
-from comity.protocol.writing.identifiers import ClassName, Code, has_form
+from comity.protocol.serialization.identifiers import ClassName, Code, has_form
 
 if TYPE_CHECKING:
     from comity.steps.pooling.proposed_terms import ProposedTable
@@ -99,7 +99,7 @@ def _propose_from_sample(
 
 
 def _in_toml(name: str, table: ProposedTable, approval: str) -> str:
-    from comity.protocol.writing.toml_values import quote
+    from comity.protocol.serialization.toml_values import quote
 
     settings = {"name": name, "person": table.person, "approval": approval}
     lines = [

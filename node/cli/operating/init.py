@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from comity.node.cli.operating.node import PartnersAddressOption
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposed_rules
+from comity.node.cli.rules.rule_proposals import DagsterOption, propose_rules, say_proposed_rules
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     ClosedOption,
@@ -25,13 +25,13 @@ from comity.node.cli.terminal.output import Console, show
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 if TYPE_CHECKING:
-    from comity.node.home.home import Home
-    from comity.node.home.signing_devices import Device
-    from comity.node.maintenance.new_home import NewHome
-    from comity.node.signing.hand import Hand
+    from comity.node.maintenance.new_node_directory import NewHome
+    from comity.node.node_dir.node_directory import Home
+    from comity.node.node_dir.signing_devices import Device
+    from comity.node.signing.context import Hand
 
 app = new_app()
 
@@ -88,10 +88,10 @@ def init(
     coalitions with partners later.
     """
     from comity.node.coalition.initial_policy import TAXONOMY_FILE
-    from comity.node.home.signing_devices import Device
-    from comity.node.maintenance.new_home import NewHome, require_new
+    from comity.node.maintenance.new_node_directory import NewHome, require_new
     from comity.node.maintenance.own_address import listen_for
     from comity.node.maintenance.service_unit import write_service_unit
+    from comity.node.node_dir.signing_devices import Device
 
     hand = at.hand(passphrase_file)
     home, key = hand.home, None if organization_key is None else hand.place(organization_key)
@@ -138,8 +138,8 @@ def _ask_for_domain(at: CommonOptions) -> str:
 
 def _free_address(member: str) -> str:
     """An address of this machine. The port follows from the name, because the node of another home may not run yet."""
-    from comity.node.dev.founding import LOOPBACK, free_ports
-    from comity.node.home.address import bind_problem
+    from comity.node.dev.coalition_setup import LOOPBACK, free_ports
+    from comity.node.node_dir.address import bind_problem
 
     port = PORTS[int.from_bytes(sha256(member.encode(errors="replace"))[:4]) % len(PORTS)]
     return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
@@ -170,8 +170,8 @@ def _create_node(hand: Hand, wanted: NewHome, policy: Path, taxonomy: Path) -> N
 
 
 def _say_made(out: Console, value: dict[str, Any], home: Home, key: Path | Device | None) -> None:
-    from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY
     from comity.node.maintenance.service_unit import SYSTEM_UNITS
+    from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY
 
     out.print(
         f"Created a node for {value['member']} in {home.path}, with a coalition that includes only your"

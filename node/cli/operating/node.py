@@ -30,7 +30,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.cards import Card
-    from comity.node.home.home import Home
+    from comity.node.node_dir.node_directory import Home
     from comity.node.run import HomeContents, MakeTransport, Ready
 
 app = new_app("node", "Create, run, check, and back up a node.")
@@ -129,7 +129,7 @@ def init(
     never needs this key, so move the key out of the node directory once you have used it to sign the node's
     certificate.
     """
-    from comity.node.maintenance.new_home import NewHome, make_home
+    from comity.node.maintenance.new_node_directory import NewHome, make_home
     from comity.node.maintenance.own_address import NONE
 
     hand = hand_of(home, passphrase_file)
@@ -225,7 +225,7 @@ def start(
         return
     _claim_home(place, address or [], listen)
     from comity.node.dev.lifeline import end_with_input
-    from comity.node.home.tokens import make_tokens
+    from comity.node.node_dir.tokens import make_tokens
 
     if until_eof:
         end_with_input()
@@ -276,7 +276,7 @@ def stop(at: CommonOptions) -> None:
 
 def _detach(home: Home, log_file: Path | None, options: list[str], *, as_json: bool) -> None:
     from comity.node.cli.operating.node_detach_and_stop import start_detached
-    from comity.node.home.config import read_config
+    from comity.node.node_dir.config import read_config
 
     # A folder that is no sound home gets no log.
     home.require_private()
@@ -298,7 +298,7 @@ def _say_ready(ready: dict[str, Any], *, as_json: bool) -> None:
 
 def _claim_home(home: Home, addresses: list[str], listen: str | None) -> None:
     """Keep the addresses, and show at once that a node is starting: the next imports take a second or two."""
-    from comity.node.host.process_lock import hold_process_lock
+    from comity.node.os_utils.process_lock import hold_process_lock
 
     if not home.config.exists():
         return
@@ -329,7 +329,7 @@ def _begin_log(home: Home, file: Path | None) -> None:
     """
     import structlog
 
-    from comity.node.home.config import read_config
+    from comity.node.node_dir.config import read_config
     from comity.node.telemetry.log_lines import RotatedFile, configure_log
     from comity.node.telemetry.signals import outlast_signals
 

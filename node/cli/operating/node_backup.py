@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from comity.node.cli.authority.key import renewed_value, say_renewed
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.formatting import short, when
 from comity.node.cli.terminal.options import (
     CommonOptions,
     ForceOption,
@@ -25,14 +26,13 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import short, when
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
 if TYPE_CHECKING:
     from comity.node.maintenance.restores import AfterRestore
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app()
 
@@ -151,16 +151,16 @@ def restore(
 
 
 def _restore(hand: Hand, file: Path, organization_key: str | None, *, days: int, as_json: bool) -> None:
-    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.epoch_signing import epoch_of
     from comity.node.coalition.memberships import memberships
-    from comity.node.home.remembered_devices import remember
-    from comity.node.home.restore_note import confirm_command
-    from comity.node.home.signing_devices import Device
-    from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
     from comity.node.maintenance.key_renewal import renew
     from comity.node.maintenance.restores import after_restore, note_restore
-    from comity.node.signing.hand import Hand
+    from comity.node.node_dir.remembered_devices import remember
+    from comity.node.node_dir.restore_history import confirm_command
+    from comity.node.node_dir.signing_devices import Device
+    from comity.node.node_dir.tokens import make_tokens
+    from comity.node.signing.context import Hand
 
     if not organization_key:
         raise ConfigError(

@@ -21,8 +21,8 @@ from comity.node.cli.terminal.errors import fail
 from comity.node.cli.terminal.output import warn
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import Refused
-from comity.node.home.home import Home
-from comity.node.host.process_lock import has_process, listening_process
+from comity.node.node_dir.node_directory import Home
+from comity.node.os_utils.process_lock import has_process, listening_process
 from comity.protocol.errors import ConfigError
 
 LOOK_EVERY_S: Final = 0.05

@@ -10,10 +10,10 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.invocation import Verbatim, local_home
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import counted
 from comity.node.clock import SystemClock
 
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ def doctor(at: CommonOptions) -> None:
     This command does not change anything. If the node is not running, checks that require it are reported as
     skipped. Exits with status 1 if any check finds an error. Warnings alone do not affect the exit status.
     """
-    from comity.node.home.home import find_home
     from comity.node.maintenance.doctor import examine
+    from comity.node.node_dir.node_directory import find_home
 
     place = find_home(local_home(at.home) or at.home, os.environ)
     findings = examine(place, SystemClock(), os.environ)

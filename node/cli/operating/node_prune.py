@@ -10,10 +10,10 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.formatting import counted, when
 from comity.node.cli.terminal.options import CommonOptions, flag, number, option
 from comity.node.cli.terminal.output import Console, show_lines
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, when
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 
@@ -117,10 +117,10 @@ def prune(
 
 
 def _prune_records(at: CommonOptions, older_than: int, *, yes: bool) -> None:
-    from comity.node.home.config import read_config
     from comity.node.maintenance.pruning_plan import open_store, plan
-    from comity.node.signing.hand import now
-    from comity.node.stopped import prune_stopped
+    from comity.node.node_dir.config import read_config
+    from comity.node.offline_signing import prune_stopped
+    from comity.node.signing.context import now
 
     home = at.hand().home
     path = home.store_at(read_config(home.config).store)

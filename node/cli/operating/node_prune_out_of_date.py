@@ -9,16 +9,16 @@ from typing import Any, Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.terminal.formatting import counted, own_name, slot_of
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show_lines, table
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, own_name, slot_of
 from comity.node.client import NodeClient
-from comity.node.client.governance_forms import OldVersion
+from comity.node.client.governance_schemas import OldVersion
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.duckdb.deleting import OldTables, delete_tables, old_tables
-from comity.steps.storage.files.deleting import Key, OldFiles, key_of, old_files
+from comity.steps.storage.duckdb.deletion import OldTables, delete_tables, old_tables
+from comity.steps.storage.files.deletion import Key, OldFiles, key_of, old_files
 
 _IN_DUCKDB: Final = "application/vnd.comity.table.v"
 _NO_FILE: Final = "application/vnd.comity."

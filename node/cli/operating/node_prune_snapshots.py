@@ -11,29 +11,29 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE, require_yes
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.last_step import newest_lineage, same_step
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted
 from comity.node.client import NodeClient, PermittedOutput, TermForm
-from comity.node.client.column_forms import ColumnCopy
-from comity.node.messages.sentences import with_columns_as_written
+from comity.node.client.column_schemas import ColumnCopy
+from comity.node.messages.reason_text import with_columns_as_written
 from comity.node.signing.step_options import StepOptions, step_form
-from comity.protocol.deciding.column_classes import WITHOUT_CLASS, column_key
-from comity.protocol.deciding.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
+from comity.protocol.decision_inputs.column_classes import WITHOUT_CLASS, column_key
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, WITHOUT_FLAGGED
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import AssetName, column_as_written, column_spelled
+from comity.protocol.serialization.name_escaping import AssetName, column_as_written, column_spelled
 from comity.steps.lakes.delta_history import DeltaHistory
 from comity.steps.lakes.history import History, without_partition_values
 from comity.steps.lakes.iceberg_history import IcebergHistory
 from comity.steps.lakes.searching import Search
-from comity.steps.storage.port import LAKE_TABLE
+from comity.steps.storage.interfaces import LAKE_TABLE
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.node.client.reason_answers import ReasonIntent
-    from comity.node.client.version_answers import MadeVersion
+    from comity.node.client.explanation_responses import ReasonIntent
+    from comity.node.client.version_responses import MadeVersion
 
 _RECORD_IT: Final = (
     "record the table's current state by running `comity adopt` or appending an empty table with"

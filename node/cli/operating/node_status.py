@@ -10,14 +10,14 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, fail
+from comity.node.cli.terminal.formatting import counted, short, term, when
 from comity.node.cli.terminal.options import CommonOptions, number
 from comity.node.cli.terminal.output import Console, print_json, show, table
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, short, term, when
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.answers import (
+    from comity.node.client.responses import (
         CoalitionStatuses,
         LogStatus,
         MemberStatus,

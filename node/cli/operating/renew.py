@@ -55,7 +55,7 @@ def renew(
 
     To renew a delegation, a code review, or a person's approval, pass the key that signed it with --key.
     """
-    from comity.node.cli.operating.renew_course import renew_endings
+    from comity.node.cli.operating.renew_workflow import renew_endings
 
     if check and (yes or let_end or names):
         raise ConfigError(

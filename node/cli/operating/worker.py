@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import CommonOptions, JsonOption, argument, flag, number, option
 from comity.node.cli.terminal.output import show_lines, show_rows, warn
-from comity.node.cli.terminal.words import when
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 app = new_app("worker", "Manage tokens that let workers run governed steps on other hosts or as other users.")
 
@@ -74,11 +74,11 @@ def issue(
     is shown only once. To accept workers, the node must have `listen` set in the `workers` section of
     node.toml.
     """
-    from comity.node.home.address import bind_problem, host_and_port
-    from comity.node.home.config import read_config
-    from comity.node.home.private_files import write_file
-    from comity.node.home.worker_certificates import names_of, trusted_by_workers
-    from comity.node.home.worker_tokens import issue as issue_token
+    from comity.node.node_dir.address import bind_problem, host_and_port
+    from comity.node.node_dir.config import read_config
+    from comity.node.node_dir.private_files import write_file
+    from comity.node.node_dir.worker_certificates import names_of, trusted_by_workers
+    from comity.node.node_dir.worker_tokens import issue as issue_token
 
     if bool(asset) == agent:
         raise ConfigError("Specify either --asset PATTERN (to run steps) or --agent (to use `comity mcp`).")
@@ -158,7 +158,7 @@ def check(*, as_json: JsonOption = False) -> None:
 @command(app, "list", "comity worker list", "comity worker list --json")
 def list_workers(at: CommonOptions) -> None:
     """List worker tokens, with the assets they can materialize and their expiration times."""
-    from comity.node.home.worker_tokens import list_tokens
+    from comity.node.node_dir.worker_tokens import list_tokens
 
     now = int(time.time())
     rows = [
@@ -192,7 +192,7 @@ def revoke(at: CommonOptions, name: NameArgument) -> None:
 
     The node rejects the worker's next request and does not need to be restarted.
     """
-    from comity.node.home.worker_tokens import revoke as revoke_token
+    from comity.node.node_dir.worker_tokens import revoke as revoke_token
 
     revoke_token(at.hand().home, name)
     show_lines({"name": name}, at.as_json, f"Revoked the token for {name}.")

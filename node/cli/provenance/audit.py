@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.provenance.report_words import coverage_value, rows_in_words, say_coverage, say_verdict
+from comity.node.cli.provenance.report_output import coverage_value, rows_in_words, say_coverage, say_verdict
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.options import CommonOptions, flag, option
 from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.time_options import Since, Until, period_of
-from comity.node.cli.terminal.words import counted
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.audit.continuity import EarlierReport
@@ -121,13 +121,13 @@ def audit(
     The command reads records directly from the node's database. If the node is running, it first asks its
     witnesses to cosign its log, and fetches the other members' votes.
     """
-    from comity.node.audit import sources
+    from comity.node.audit import report_context
     from comity.node.audit.continuity import earlier_report
     from comity.node.audit.row_filter import Question
-    from comity.protocol.writing.toml_values import date_of
+    from comity.protocol.serialization.toml_values import date_of
 
     hand, names = at.hand(), names or bool(person)
-    member, domains, now = hand.config().member, hand.domains(), sources.begun_at()
+    member, domains, now = hand.config().member, hand.domains(), report_context.begun_at()
     with earlier_report(after, hand.coalition_id(), member) as earlier:
         if earlier is not None and not since:
             # Records of its last second may have come after that report.
@@ -158,10 +158,10 @@ def audit(
 def _report(
     at: CommonOptions, out: Path, question: Question, earlier: EarlierReport | None, *, with_bundles: bool
 ) -> tuple[Writer, Verdict]:
-    from comity.node.audit.folder import new_folder
     from comity.node.audit.log_writing import LogWriter
+    from comity.node.audit.report_context import cosigned_until, sources
     from comity.node.audit.row_writing import Writer
-    from comity.node.audit.sources import cosigned_until, sources
+    from comity.node.audit.signed_folder import new_folder
     from comity.node.audit.statement import FORM, Audit
     from comity.node.audit.store_gaps import Coverage
 

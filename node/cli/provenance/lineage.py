@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, minute, short, slot_of, term, when
 from comity.node.cli.terminal.listing import say_left_out, selection_of
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -23,15 +24,14 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, minute, short, slot_of, term, when
 from comity.node.messages.escaping import named, word
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_sentence
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import Lineage, MadeVersion, PartitionList
-    from comity.node.signing.hand import Hand
+    from comity.node.client.version_responses import Lineage, MadeVersion, PartitionList
+    from comity.node.signing.context import Hand
     from comity.protocol.exchange.bundle import Bundle
 
 _FETCHES: Final = "collecting records from this node and other members"
@@ -76,7 +76,7 @@ def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionParti
     has several partitions and you don't specify one, the command lists the partitions instead. If you use a
     filter such as --asset or --limit, the command lists the matching versions in a table, newest first.
     """
-    from comity.node.client.selections import Listed, Selection
+    from comity.node.client.list_filters import Listed, Selection
 
     chosen = selection_of(at)
     with work(_FETCHES, as_json=at.as_json):
@@ -181,7 +181,7 @@ def _say_version(out: Console, version: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.messages.pooled import PADDED
     from comity.protocol.bodies.engine_media_types import not_allowed, withheld_in_words
-    from comity.protocol.deciding.replaced_values import OLDER_ROWS
+    from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
 
     state = version.get("governance", {})
     sizes = [
@@ -309,7 +309,7 @@ def export(
     a JSON envelope. The `in-toto` format contains SLSA provenance statements, signed with the node's key, for
     the files that your organization wrote. The `prov` format is a W3C PROV graph in JSON-LD.
     """
-    from comity.node.home.private_files import PUBLIC, write_file
+    from comity.node.node_dir.private_files import PUBLIC, write_file
     from comity.protocol.exchange.bundle import decode_bundle
 
     require_free(out, force=force)
@@ -353,9 +353,9 @@ def _export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: bo
         ConfigError: the format has nothing to say about the target, or the file cannot be written.
     """
     from comity.node.formats import dsse, in_toto, prov
-    from comity.node.home.home import NODE_KEY
-    from comity.node.home.keystore import load_key
-    from comity.node.home.private_files import PUBLIC, write_file
+    from comity.node.node_dir.keystore import load_key
+    from comity.node.node_dir.node_directory import NODE_KEY
+    from comity.node.node_dir.private_files import PUBLIC, write_file
 
     lines: list[Any]
     keys: list[dict[str, str]] = []
@@ -412,8 +412,8 @@ def carry(
     To prove the lineage of a version from the old coalition, export a bundle from the old node directory and
     verify it with the old coalition's roots file.
     """
-    from comity.node.home.home import Home
     from comity.node.maintenance.foreign_lineage import lineage_notes
+    from comity.node.node_dir.node_directory import Home
 
     hand = at.hand()
     notes = lineage_notes(hand, Home(old), at.organization_key)
@@ -427,7 +427,7 @@ def carry(
 
 def _target_of(bundle: Bundle) -> str:
     from comity.protocol.bodies.execution import Actuation
-    from comity.protocol.writing.body_decoding import decode_body
+    from comity.protocol.serialization.body_decoding import decode_body
 
     targets = (record for record in bundle.records if record.id in bundle.targets)
     target = min(targets, key=lambda record: record.header.kind == "node_certificate")

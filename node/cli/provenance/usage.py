@@ -9,14 +9,14 @@ import msgspec
 import typer
 
 from comity.node.cli.provenance.audit import Names
-from comity.node.cli.provenance.report_words import SAID_MAX
+from comity.node.cli.provenance.report_output import SAID_MAX
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import CommonOptions, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.time_options import Since, Until, period_of
-from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
@@ -60,8 +60,8 @@ def usage(
     not its materialization record, it can confirm only that the work was requested and not refused. It cannot
     confirm that the work was done, or verify the row and byte counts.
     """
-    from comity.node.audit.folder import new_folder
-    from comity.node.audit.sources import sources
+    from comity.node.audit.report_context import sources
+    from comity.node.audit.signed_folder import new_folder
     from comity.node.audit.usage import Usage, lines_of, write_lines
 
     if compare is not None:
@@ -107,8 +107,8 @@ def usage(
 def _compare(at: CommonOptions, folder: Path) -> None:
 
     from comity.attestation.bundles.roots import Roots
-    from comity.node.audit.folder import STATEMENT, decoded, verified_statement
-    from comity.node.audit.sources import sources
+    from comity.node.audit.report_context import sources
+    from comity.node.audit.signed_folder import STATEMENT, decoded, verified_statement
     from comity.node.audit.usage import Usage, disputes, read_lines
 
     with sources(at.hand(), names=False) as source, work("comparing", as_json=at.as_json):

@@ -6,16 +6,16 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, minute, own_name, slot_of, when
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.cli.terminal.words import counted, minute, own_name, slot_of, when
 from comity.node.client.problems import first_of
 from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import AssetsMade, AssetUse, AssetUses, PartnerCopy
+    from comity.node.client.version_responses import AssetsMade, AssetUse, AssetUses, PartnerCopy
 
 EVERY: Final = {"*": "every member"}
 _FOR: Final = {

@@ -11,6 +11,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import short, slot_of, when
 from comity.node.cli.terminal.options import (
     CommonOptions,
     VersionArgument,
@@ -20,17 +21,16 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table
-from comity.node.cli.terminal.words import short, slot_of, when
-from comity.node.host.local_files import digest_and_size
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
+from comity.node.os_utils.local_files import digest_and_size
 from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import salted
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
-    from comity.node.client.version_answers import VersionReport
+    from comity.node.client.version_responses import VersionReport
 
 app = new_app(
     "verification", "Publish, list, and withdraw reports that confirm or invalidate an asset version."

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import typer
 
-from comity.node.cli.provenance.report_words import LEVEL_MEANINGS, say_members_changed
+from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, say_members_changed
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, short
 from comity.node.client.problems import Refused
 from comity.node.messages.version_states import version_state
 from comity.node.messages.vouchers import vouched_rows, vouched_sentence
@@ -127,7 +127,7 @@ def verify(
     predates that version, you need the roots file for an earlier version. Any member can generate it with
     `comity coalition roots --epoch N`.
     """
-    from comity.node.audit.zipped import unpacked
+    from comity.node.audit.zip_extraction import unpacked
 
     with unpacked(bundle) as place:
         if not place.is_dir() and (after or witness or require):
@@ -159,7 +159,7 @@ def verify(
 
 def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder: bool) -> Roots:
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
-    from comity.node.home.private_files import read_file
+    from comity.node.node_dir.private_files import read_file
 
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     roots = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], name)
@@ -175,7 +175,7 @@ def _read_roots(path: Path, name: str, fingerprint: str | None, *, is_of_folder:
 def _roots_in(file: Path, digits: str | None) -> Roots:
     """Return the roots that have the fingerprint `digits`, from the epochs of a bundle or a proof."""
     from comity.attestation.bundles.roots import require_fingerprint, roots_at
-    from comity.node.home.private_files import read_file
+    from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC, read_proof
 
@@ -207,7 +207,7 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
     from comity.node.cli.provenance.verify_content import Contents
-    from comity.node.home.private_files import read_file
+    from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
     from comity.protocol.pooling.files import PROOF_MAGIC
 

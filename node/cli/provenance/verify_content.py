@@ -6,18 +6,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final
 
-from comity.attestation.judgement.claims import ReadableRecord, read_version
-from comity.node.cli.terminal.words import counted
+from comity.attestation.evaluation.claims import ReadableRecord, read_version
+from comity.node.cli.terminal.formatting import counted
 from comity.node.client.problems import first_of
-from comity.node.messages.terms import obligation_form
+from comity.node.messages.coded_reasons import obligation_form
 from comity.protocol.bodies.engine_media_types import enforced
 from comity.protocol.bodies.execution import Actuation, Intent, Permit
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.column_classes import WILDCARD, classes_withheld, keys_of
-from comity.protocol.writing.body_decoding import decoded
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.decision_inputs.column_classes import WILDCARD, classes_withheld, keys_of
+from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import column_as_written
 
 _UNSEEN: Final = "The step did not return a table, so Comity did not observe what it sent."
 _FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")

@@ -7,11 +7,11 @@ import msgspec
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.pooling.proofs import PooledReport, verify_proof
-from comity.node.cli.provenance.report_words import LEVEL_MEANINGS, say_members_changed
+from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, say_members_changed
+from comity.node.cli.terminal.formatting import short, when
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.words import short, when
-from comity.protocol.pooling.figure_tables import FigureTable, cut_dates, cut_notes, figure_table
+from comity.protocol.pooling.display_tables import FigureTable, cut_dates, cut_notes, figure_table
 from comity.protocol.pooling.files import read_proof
 
 _LIMITATIONS = (

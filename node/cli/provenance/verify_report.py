@@ -13,16 +13,16 @@ import typer
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots, fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
-from comity.node.audit.checking import CheckedReport, check
 from comity.node.audit.continuity import check_after, earlier_report
-from comity.node.audit.folder import PROOF, verified_bundle, verified_statement, wrong
 from comity.node.audit.headline import Headline, headline_of
+from comity.node.audit.report_verification import CheckedReport, check
 from comity.node.audit.rows import OUTCOMES
+from comity.node.audit.signed_folder import PROOF, verified_bundle, verified_statement, wrong
 from comity.node.audit.statement import PAGE
 from comity.node.audit.timeline import Part
 from comity.node.audit.usage import read_lines
 from comity.node.audit.witnesses import confirm
-from comity.node.cli.provenance.report_words import (
+from comity.node.cli.provenance.report_output import (
     LEVEL_MEANINGS,
     SAID_MAX,
     coverage_value,
@@ -32,9 +32,9 @@ from comity.node.cli.provenance.report_words import (
     say_verdict,
 )
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted, when
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, when
 from comity.protocol.errors import ConfigError, DecodeError
 
 _UNCHECKED: Final = (

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, minute
 from comity.node.cli.terminal.options import CommonOptions, argument
 from comity.node.cli.terminal.output import Console, show, table, warn
-from comity.node.cli.terminal.words import counted, minute
-from comity.protocol.writing.identifiers import member_of
-from comity.protocol.writing.spelling import asset_and_partition, whole_pattern
+from comity.protocol.serialization.identifiers import member_of
+from comity.protocol.serialization.name_escaping import asset_and_partition, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import WithheldRows
+    from comity.node.client.version_responses import WithheldRows
 
 VALUES_SHOWN_MAX: Final = 10
 

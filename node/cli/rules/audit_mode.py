@@ -10,19 +10,19 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, when
 from comity.node.cli.terminal.options import CommonOptions, argument, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, warn
-from comity.node.cli.terminal.words import counted, when
 from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
-from comity.protocol.writing.spelling import assets_as_written, whole_pattern
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
-    from comity.node.signing.hand import Hand
+    from comity.node.client.governance_responses import LeftOpen, ObservationEntry, ObservationReport
+    from comity.node.signing.context import Hand
 
 app = new_app("audit-mode", "Run assets without enforcement, and report what the policy would change.")
 
@@ -71,9 +71,9 @@ def end(at: CommonOptions, patterns: PatternsArgument) -> None:
 
 def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, begins: bool) -> None:
     from comity.node.client.audit_mode_file import read_observed
-    from comity.node.home.config import read_config
-    from comity.node.home.home import read_governed_file, write_observed
-    from comity.node.home.restore_note import read_restores
+    from comity.node.node_dir.config import read_config
+    from comity.node.node_dir.node_directory import read_governed_file, write_observed
+    from comity.node.node_dir.restore_history import read_restores
 
     hand = at.hand()
     home, domains = hand.home, hand.domains()
@@ -135,7 +135,7 @@ def _sign_change(hand: Hand) -> str:
             except NodeStartingError:
                 raise
             except NodeNotRunningError:
-                from comity.node.stopped import stopped_node
+                from comity.node.offline_signing import stopped_node
 
                 with stopped_node(hand.home):
                     pass

@@ -16,14 +16,14 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import when
 from comity.node.cli.terminal.options import JsonOption, argument, option
 from comity.node.cli.terminal.output import Console, Json, show
 from comity.node.cli.terminal.time_options import seconds_of
-from comity.node.cli.terminal.words import when
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
-    from comity.protocol.deciding.evidence import Hardware, Quoted
+    from comity.protocol.decision_inputs.evidence import Hardware, Quoted
 
 app = new_app("evidence", "Verify attestation evidence from a TPM or a confidential computing platform.")
 
@@ -57,8 +57,8 @@ def content_of(file: Path) -> bytes:
 
 
 def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
-    from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX, Quoted
-    from comity.protocol.writing.encoding import decode
+    from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX, Quoted
+    from comity.protocol.serialization.encoding import decode
 
     quoted = Quoted(report=content_of(file))
     with suppress(DecodeError):
@@ -75,7 +75,7 @@ def _read_evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
 def _tpm2_quote(message: bytes, files: list[bytes]) -> Quoted:
     """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
     from comity.attestation.evidence.certificates import certificates_in, read_file
-    from comity.protocol.deciding.evidence import Quoted
+    from comity.protocol.decision_inputs.evidence import Quoted
 
     leaves = [cert.der for file in files for cert in certificates_in(file) if not cert.may_issue()]
     parts: dict[str, bytes] = {}
@@ -235,7 +235,7 @@ def _require_endorsements(kind: Hardware, paths: list[Path], contents: list[byte
 
 def _say(out: Console, result: Json, *, has_nonce: bool) -> None:
     from comity.attestation.evidence.verifying import platform_caveats
-    from comity.protocol.deciding.editions import Edition
+    from comity.protocol.decision_inputs.editions import Edition
 
     out.print(f"Evidence type {result['kind']}, checked as of {when(result['at'])}:")
     for line in result["lines"]:

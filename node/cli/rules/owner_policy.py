@@ -43,7 +43,7 @@ def publish_owner_policy(
     organization's vote.
     """
     from comity.node.signing.known_names import known_names
-    from comity.node.signing.publications import owner_policy_record, owner_rules_warnings
+    from comity.node.signing.owner_records import owner_policy_record, owner_rules_warnings
 
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())

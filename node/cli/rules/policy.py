@@ -9,12 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
+from comity.node.cli.membership.coalition_output import say_changes, say_next, say_warnings
 from comity.node.cli.rules.audit_mode import say_left_open
-from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, read_project, say_proposed_rules
 from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
+from comity.node.cli.rules.rule_proposals import (
+    DagsterOption,
+    propose_rules,
+    read_project,
+    say_proposed_rules,
+)
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.options import (
     ClosedOption,
     CommonOptions,
@@ -30,7 +36,6 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted
 from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
 from comity.protocol.bodies.outcome import Obligation
@@ -39,7 +44,7 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from comity.attestation.policy.count_lint import RuleObligation
     from comity.attestation.policy.vocabulary import PolicyNames
-    from comity.node.client.governance_answers import LeftOpen
+    from comity.node.client.governance_responses import LeftOpen
     from comity.node.coalition.governance_files import PolicySource
     from comity.node.coalition.warnings import FileWarning
     from comity.protocol.bodies.governance import Policy
@@ -114,7 +119,7 @@ def template(
         show({"files": value["written"]} | value, as_json, lambda out: _say_proposed(out, folder, value))
         return
     from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
-    from comity.node.home.private_files import PUBLIC, translated, write_file
+    from comity.node.node_dir.private_files import PUBLIC, translated, write_file
 
     with translated(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
@@ -182,7 +187,7 @@ def lint_policy(
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
-    from comity.node.coalition.unclassed_columns import in_policy
+    from comity.node.coalition.unclassified_columns import in_policy
     from comity.node.signing.known_names import known_members
 
     members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
@@ -277,8 +282,8 @@ def _obligations(rules: str, names: PolicyNames, of_lines: dict[str, str]) -> li
 
 def _obligation_sentence(obliged: RuleObligation) -> str:
     """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
-    from comity.node.messages.sentences import cause_sentence, with_counting
-    from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
+    from comity.node.messages.coded_reasons import ROWS_BY_MISSING, obligation_form
+    from comity.node.messages.reason_text import cause_sentence, with_counting
 
     obligation = obliged.obligation
     if obligation.parameters.keys() - {"distinct"} == {"rows"}:
@@ -306,7 +311,7 @@ def _compare_with_dagster(
     from comity.node.coalition.scripted_tables import scripted_tables
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.dev.dagster_processes import ProjectFailedError
-    from comity.protocol.writing.spelling import AssetName
+    from comity.protocol.serialization.name_escaping import AssetName
 
     domains = sorted({AssetName.of_id(entry.pattern).member for entry in source.policy.assets} - {"*"})
     if member is None and len(domains) > 1:
@@ -334,7 +339,7 @@ def _compared_with_dbt(
 ) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.policy_dbt_comparison import compare_with_dbt, read_dbt_project
-    from comity.node.coalition.unclassed_columns import in_dbt
+    from comity.node.coalition.unclassified_columns import in_dbt
 
     member = _find_member(at, cards)
     tables = read_dbt_project(project)
@@ -367,10 +372,10 @@ def try_policy(
     The command exits with status 1 if any decision would change, or if none of the decisions could be
     re-evaluated.
     """
-    from comity.node.cli.rules.policy_test_words import grouped_trial, say_tried
-    from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
+    from comity.node.cli.rules.policy_test_output import grouped_trial, say_tried
+    from comity.node.client.governance_schemas import DecisionTrialForm, OtherDecision, UnjudgedDecision
     from comity.node.coalition.governance_files import draft_form
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     hand = at.hand()
     client, draft = hand.reader(), draft_form(files, taxonomy_file)
@@ -540,15 +545,15 @@ def _write_draft(
     from comity.node.cli.membership.draft_consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.epoch_signing import sign_draft
     from comity.node.coalition.epoch_view import changes_of, standing_of, taxonomy_of
-    from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.name_warnings import misspelt_assets, name_warnings
     from comity.node.coalition.next_epoch_drafts import draft_successor
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.warnings import warning
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
     from comity.node.signing.known_names import known_members
 
     require_free(out, force=force)

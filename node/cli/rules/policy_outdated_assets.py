@@ -12,14 +12,14 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_forms import DraftForm
-    from comity.node.signing.hand import Hand
+    from comity.node.client.governance_schemas import DraftForm
+    from comity.node.signing.context import Hand
 
 
 def known_assets(at: CommonOptions) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
     from comity.node.client import NodeError
-    from comity.node.client.selections import LIMIT_MAX, Selection
+    from comity.node.client.list_filters import LIMIT_MAX, Selection
 
     try:
         client = at.hand().reader()
@@ -37,7 +37,7 @@ def known_assets(at: CommonOptions) -> set[str]:
 def outdated_by(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
     from comity.node.client import NodeError
-    from comity.node.client.governance_forms import DecisionTrialForm
+    from comity.node.client.governance_schemas import DecisionTrialForm
 
     # No decision is that new, so none is judged again.
     form = DecisionTrialForm(draft, since=INT_MAX)

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.node.cli.membership.coalition_output import say_changes, say_warnings
 from comity.node.cli.membership.coalition_proposals import DAYS, submit_draft
-from comity.node.cli.membership.coalition_words import say_changes, say_warnings
 from comity.node.cli.membership.draft_consequences import newly_shared
 from comity.node.cli.rules.policy_outdated_assets import known_assets, outdated_by, say_outdated
 from comity.node.cli.terminal.errors import require_yes
@@ -23,13 +23,13 @@ from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.client import NodeError
-from comity.node.client.governance_forms import DraftForm
+from comity.node.client.governance_schemas import DraftForm
 from comity.node.client.local_node import POLICY_FILE, local_node_for
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.epoch_signing import sign_draft
 from comity.node.coalition.epoch_view import changes_of, policies_of, taxonomy_of
-from comity.node.coalition.founding import sign_draft
 from comity.node.coalition.governance_files import (
     NamedPolicy,
     PolicySource,
@@ -47,11 +47,11 @@ from comity.node.coalition.protections import Comparison, examples_of
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.signed_successors import note_drafted
 from comity.node.maintenance.joining import join_coalition
-from comity.node.signing.hand import Hand, now
+from comity.node.signing.context import Hand, now
 from comity.node.signing.known_names import known_members
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.serialization.name_escaping import column_as_written
 
 FORESEEN_MAX: Final = 20
 """Assets of one entry whose next permit is foreseen."""

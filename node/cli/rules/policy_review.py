@@ -14,15 +14,15 @@ from typing import Final
 
 import typer
 
-from comity.node.cli.membership.coalition_words import say_warnings
+from comity.node.cli.membership.coalition_output import say_warnings
 from comity.node.cli.rules.policy_outdated_assets import known_assets
 from comity.node.cli.rules.policy_publishing import in_coalition, project_files, publish_project
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.client import NodeError
-from comity.node.client.column_forms import ColumnShape
-from comity.node.client.export_forms import (
+from comity.node.client.column_schemas import ColumnShape
+from comity.node.client.export_schemas import (
     ALL_WITHHELD_FIX,
     OUTGOING,
     REVIEW,
@@ -43,13 +43,13 @@ from comity.node.coalition.presence_flags import propose_flags
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import files_in_force, has_effect_of, is_folder_name
 from comity.node.coalition.warnings import FileWarning
-from comity.node.facts.export_entries import EXCEPTION, RETIRED, has_wildcard
-from comity.node.home.private_files import write_file
+from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard
 from comity.node.messages.escaping import word
-from comity.node.signing.hand import Hand
-from comity.protocol.deciding.column_classes import names_among
+from comity.node.node_dir.private_files import write_file
+from comity.node.signing.context import Hand
+from comity.protocol.decision_inputs.column_classes import names_among
 from comity.protocol.errors import ComityError, ConfigError
-from comity.protocol.writing.spelling import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")

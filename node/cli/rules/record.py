@@ -12,8 +12,8 @@ from comity.node.cli.terminal.output import show_lines
 from comity.node.messages.escaping import json_line
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.node.signing.context import Hand
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app("record", "Submit and inspect signed records.")
 
@@ -67,8 +67,8 @@ def show_record(
 
     Records that are read from a file are not verified.
     """
-    from comity.node.signing.hand import write_record
-    from comity.node.signing.publications import described
+    from comity.node.signing.context import write_record
+    from comity.node.signing.owner_records import described
 
     signed = at.hand().record(named)
     if out is not None:

@@ -7,13 +7,13 @@ from typing import Annotated, Literal, TypeAlias
 
 from comity.node.cli.rules.record import deliver
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import DaysOption, OutOption, SigningOptions, argument, flag, option
 from comity.node.cli.terminal.output import warn
-from comity.node.cli.terminal.words import counted, short
 from comity.protocol.errors import ConfigError
 
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
-"""As in `protocol/deciding/evidence.py`, which `comity --help` does not import."""
+"""As in `protocol/decision_inputs/evidence.py`, which `comity --help` does not import."""
 
 app = new_app(
     "reference", "Publish reference values that identify the code, packages, and machines you trust."

@@ -12,6 +12,7 @@ from comity.node.cli.rules.release_show import show_result
 from comity.node.cli.rules.release_versions import chosen_versions, confirm, in_words, what_next
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.formatting import minute, short
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
     ListOptions,
@@ -23,20 +24,19 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import Console, show_lines, tell
-from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import member_of, pattern_matches
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.identifiers import member_of, pattern_matches
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from comity.attestation.authority.authoring import Author
-    from comity.node.client.governance_answers import ReleaseEntry
-    from comity.node.client.governance_forms import ReleaseAnswer
-    from comity.node.signing.hand import Hand
-    from comity.protocol.writing.envelope import SignedRecord
+    from comity.node.client.governance_responses import ReleaseEntry
+    from comity.node.client.governance_schemas import ReleaseAnswer
+    from comity.node.signing.context import Hand
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = new_app(
     "release", "Approve, decline, and inspect releases, which allow partners to receive copies of an asset."
@@ -145,8 +145,8 @@ def approve(
     If your approval does not count toward releasing the latest version, for example because you don't have
     the required authority class, the command explains why and exits with status 1.
     """
-    from comity.attestation.machines.releasing import version_agreement
-    from comity.node.signing.hand import now
+    from comity.attestation.state_machines.releases import version_agreement
+    from comity.node.signing.context import now
 
     hand = at.hand().holding(credential)
     author = _author(at, hand, key, credential)
@@ -177,9 +177,9 @@ def _agree_to_all(
     days: int,
     out: Path | None,
 ) -> None:
-    from comity.attestation.machines.releasing import agreement
+    from comity.attestation.state_machines.releases import agreement
     from comity.node.coalition.epoch_view import policies_of
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
 
     file = hand.coalition()
     members, policies = sorted(file.in_force), policies_of(file, file.epochs[-1]).values()
@@ -258,9 +258,9 @@ def decline(
     Declining a version cancels any approvals that it has already received, and the version is no longer
     retained in storage. Newer versions still wait for approval as usual.
     """
-    from comity.attestation.machines.releasing import version_decline
-    from comity.node.signing.asking import require_reason
-    from comity.node.signing.hand import now
+    from comity.attestation.state_machines.releases import version_decline
+    from comity.node.signing.approvals_and_tickets import require_reason
+    from comity.node.signing.context import now
     from comity.protocol.pooling.records import NO_REASON, is_answer
 
     hand = at.hand().holding(credential)
@@ -366,7 +366,7 @@ def withdraw(
 
     Existing copies are not removed.
     """
-    from comity.node.signing.asking import withdrawal
+    from comity.node.signing.approvals_and_tickets import withdrawal
 
     hand = at.hand().holding(named)
     author = _author(at, hand, key, credential)
@@ -430,7 +430,7 @@ def _releasable(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
 
 def _why_without_effect(hand: Hand, credential: str, asset: str, status: ReleaseAnswer) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
-    from comity.node.signing.hand import credential_body
+    from comity.node.signing.context import credential_body
 
     classes = sorted({str(need.parameters["class"]) for need in status.causes if "class" in need.parameters})
     if not classes:

@@ -10,9 +10,9 @@ from typing import Annotated, Final
 
 import msgspec
 
+from comity.node.cli.terminal.formatting import say_facts
 from comity.node.cli.terminal.options import SigningOptions, argument, option
 from comity.node.cli.terminal.output import Console, table
-from comity.node.cli.terminal.words import say_facts
 from comity.node.messages.escaping import is_visible, json_line, names_as_written
 from comity.protocol.errors import ConfigError
 
@@ -42,8 +42,8 @@ def show_result(
     `results` section of node.toml.
     """
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.node.client.look_forms import LOOKED
-    from comity.node.signing.hand import now
+    from comity.node.client.result_preview_schemas import LOOKED
+    from comity.node.signing.context import now
     from comity.protocol.bodies.execution import Observation
 
     if (key is None) != (not credential):

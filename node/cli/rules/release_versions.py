@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.formatting import minute, short
 from comity.node.cli.terminal.output import Console, table
-from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.cli.terminal.options import SigningOptions
-    from comity.node.client.governance_answers import ReleaseEntry
+    from comity.node.client.governance_responses import ReleaseEntry
 
 SHOWN_MAX: Final = 20
 """Versions that are listed before the question. More would push the first ones off the screen."""

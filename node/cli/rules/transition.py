@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from comity.node.cli.rules.record import deliver
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import minute, short
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import (
     DaysOption,
@@ -21,9 +22,8 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import warn
-from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 app = new_app(
     "transition", "Waive your consent right over derived data, or allow its use at a lower trust tier."
@@ -90,9 +90,9 @@ def publish_transition(
     An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
     waive their rights over the output, the output no longer inherits that input's classes.
     """
-    from comity.node.signing.hand import is_id
+    from comity.node.signing.context import is_id
     from comity.node.signing.known_names import known_names
-    from comity.node.signing.publications import transition_record
+    from comity.node.signing.owner_records import transition_record
 
     kind = "release" if kind == "waive" else kind
     if (kind == "cross") != is_id(to) or (to and kind != "cross"):

@@ -11,14 +11,14 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
+from comity.node.cli.terminal.formatting import counted
 from comity.node.cli.terminal.options import CommonOptions, RunCredentialOption, argument, number, option
 from comity.node.cli.terminal.output import Console, show, table, tell
-from comity.node.cli.terminal.words import counted
 from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import AdoptionReport
+    from comity.node.client.version_responses import AdoptionReport
 
 app = new_app()
 

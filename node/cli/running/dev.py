@@ -12,9 +12,9 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import INTERRUPTED, NEGATIVE
+from comity.node.cli.terminal.formatting import counted, short
 from comity.node.cli.terminal.options import JsonOption, number, option
 from comity.node.cli.terminal.output import Console, show, table
-from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import json_line, word
 from comity.protocol.errors import ConfigError
 
@@ -135,8 +135,8 @@ def _project_work(
     port: int,
     unbound: Literal["refuse", "allow"],
 ) -> ProjectWork | None:
+    from comity.node.dev.coalition_setup import require_free_port
     from comity.node.dev.dagster_processes import ProjectWork
-    from comity.node.dev.founding import require_free_port
     from comity.node.dev.project import find_project, require_packages
 
     if dagster is None:
@@ -207,10 +207,15 @@ class _Session:
     def _set_up(self, processes: DevProcesses, *, resumed: bool) -> dict[str, Any]:
         """Load the project, and start three nodes. Without a project, they make a first decision."""
         from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.dev.coalition_setup import (
+            FIRST_ASSET,
+            found_members,
+            make_first_asset,
+            require_resumable,
+        )
         from comity.node.dev.dagster_processes import answer_of, load, serve
         from comity.node.dev.folder import COALITION, REALM
-        from comity.node.dev.founding import FIRST_ASSET, found_members, make_first_asset, require_resumable
-        from comity.node.home.private_files import write_file
+        from comity.node.node_dir.private_files import write_file
 
         folder = self.folder
         if resumed:

@@ -17,6 +17,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE
+from comity.node.cli.terminal.formatting import short, term
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,
@@ -27,15 +28,14 @@ from comity.node.cli.terminal.options import (
     option,
 )
 from comity.node.cli.terminal.output import print_json, tell, warn
-from comity.node.cli.terminal.words import short, term
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 
 app = new_app()
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import ExecReport
-    from comity.protocol.writing.toml_document import TomlDocument
+    from comity.node.client.version_responses import ExecReport
+    from comity.protocol.serialization.toml_document import TomlDocument
 
 INTENT_BYTES_MAX: Final = 262_144
 """An intent file: some hundred lines."""
@@ -145,7 +145,7 @@ def _read_intent_file(
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
     from comity.node.client import worker_access
-    from comity.node.home.private_files import read_file, read_toml
+    from comity.node.node_dir.private_files import read_file, read_toml
 
     document = read_toml(intent, INTENT_BYTES_MAX)
     # A worker has no home: the variables that it has instead are read when the node is asked.

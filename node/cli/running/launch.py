@@ -152,9 +152,9 @@ def launch(  # options of a command
     run did not finish in time, for example because it is paused.
     """
     from comity.node.launching.dagster_webserver import Launch, Webserver, ticket_tags
-    from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.approvals_and_tickets import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.context import credential_body
     from comity.node.signing.counterparts import credentials_for_run, holder_under
-    from comity.node.signing.hand import credential_body
 
     patterns = tuple(select or asset or ())
     if not patterns:
@@ -202,7 +202,7 @@ def _wait_for_end(webserver: Webserver, run: str, wait_s: int) -> RunState:
 
 
 def _config(path: Path | None) -> dict[str, Any]:
-    from comity.node.home.private_files import read_file
+    from comity.node.node_dir.private_files import read_file
 
     if path is None:
         return {}

@@ -12,11 +12,11 @@ import msgspec
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.formatting import counted, minute, short
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.options import CommonOptions, DaysOption, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
 from comity.node.cli.terminal.progress import work
-from comity.node.cli.terminal.words import counted, minute, short
 from comity.node.client.problems import Refused
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
@@ -24,7 +24,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.pool_forms import OfferedTable, OfferEntry, OfferForm, OwnOffer, QuestionEntry
+    from comity.node.client.pool_schemas import OfferedTable, OfferEntry, OfferForm, OwnOffer, QuestionEntry
 
 SQL_SHOWN: Final = 80
 _RISK_OF_LEAVE: Final = (
@@ -228,7 +228,7 @@ def offer(
     The node must be running, with Comity's `tables` and `duckdb` pip extras installed.
     """
     from comity.node.client import NodeClient
-    from comity.node.client.pool_forms import OfferForm
+    from comity.node.client.pool_schemas import OfferForm
 
     if sum(map(bool, (source, question, withdraw, accept_loss, let_go))) > 1:
         raise ConfigError(
@@ -425,7 +425,7 @@ def _withdraw_or_accept_loss(
     at: CommonOptions, client: NodeClient, withdraw: str, accept_loss: str, *, yes: bool
 ) -> None:
     from comity.node.client import pool_client
-    from comity.node.client.pool_forms import OfferChange
+    from comity.node.client.pool_schemas import OfferChange
 
     if accept_loss and not yes:
         _require_accepted(at, _RISK_OF_LOSS)
@@ -509,7 +509,7 @@ def _question(client: NodeClient, beginning: str) -> QuestionEntry:
 
 def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
     from comity.node.client import NodeError, pool_client
-    from comity.protocol.pooling.figure_tables import FigureTable
+    from comity.protocol.pooling.display_tables import FigureTable
 
     left: dict[str, FigureTable | str] = {}
     for version in asked.left:
@@ -549,7 +549,7 @@ def _show(at: CommonOptions, client: NodeClient, asked: QuestionEntry) -> None:
 
 def _let_go(at: CommonOptions, asked: QuestionEntry, key: Path | None, credential: str, *, yes: bool) -> None:
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.node.signing.hand import now
+    from comity.node.signing.context import now
     from comity.protocol.bodies.execution import Observation
     from comity.protocol.pooling.records import LET_GO, QUESTION_S_MAX
 

@@ -11,6 +11,7 @@ import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, STATUSES
+from comity.node.cli.terminal.formatting import minute, short
 from comity.node.cli.terminal.invocation import Verbatim
 from comity.node.cli.terminal.options import (
     CommonOptions,
@@ -23,15 +24,14 @@ from comity.node.cli.terminal.options import (
     require_free,
 )
 from comity.node.cli.terminal.output import Console, print_json, show, show_lines, table, tell
-from comity.node.cli.terminal.words import minute, short
 from comity.node.client.problems import Refused, first_of
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
-    from comity.node.client.pool_forms import OfferedTable, SiteAnswer
-    from comity.steps.pooling.asking import Outcome, PoolRequest
+    from comity.node.client.pool_schemas import OfferedTable, SiteAnswer
+    from comity.steps.pooling.requester import Outcome, PoolRequest
 
 ROWS_SHOWN: Final = 200
 """Rows that are printed if the result also goes to a file."""
@@ -165,15 +165,15 @@ def pool(
         show(msgspec.to_builtins(offered), at.as_json, lambda console: _say_tables(console, offered))
         return
     _require_writable(out, proof, force=force)
-    from comity.steps.pooling import asking
+    from comity.steps.pooling import requester
 
     chosen = _listed(sites)
-    sql, notes = asking.question_text(client, sql, describe, by, _listed(columns), chosen)
+    sql, notes = requester.question_text(client, sql, describe, by, _listed(columns), chosen)
     if explain:
         _explain(at, client, sql, chosen, notes)
         return
-    place = asking.table_for(asset, None)
-    request = asking.PoolRequest(
+    place = requester.table_for(asset, None)
+    request = requester.PoolRequest(
         sql, chosen, partial, by_site, purpose, credential, wait, bool(proof), place, notes=notes
     )
     _pool(at, client, request, out, proof)
@@ -197,7 +197,7 @@ def _listed(texts: list[str] | None) -> list[str]:
 def _client(at: CommonOptions) -> NodeClient:
     from comity.node.client import NodeClient
     from comity.node.client.connections import worker_access
-    from comity.node.home.home import find_home
+    from comity.node.node_dir.node_directory import find_home
 
     access = worker_access() if at.home is None else None
     if access:
@@ -208,16 +208,16 @@ def _client(at: CommonOptions) -> NodeClient:
 def _pool(
     at: CommonOptions, client: NodeClient, request: PoolRequest, out: Path | None, proof: Path | None
 ) -> None:
-    from comity.steps.course.errors import StepDeferred, StepError
-    from comity.steps.pooling import asking
+    from comity.steps.lifecycle.errors import StepDeferred, StepError
+    from comity.steps.pooling import requester
     from comity.steps.pooling.result_table import write_result
 
     def say_answer(site: str, answer: SiteAnswer) -> None:
         if not at.as_json:
-            tell(asking.site_state_text(site, answer))
+            tell(requester.site_state_text(site, answer))
 
     try:
-        outcome = asking.pooled(client, request, say_answer)
+        outcome = requester.pooled(client, request, say_answer)
     except StepDeferred as exc:
         states = exc.details.values()
         hint = "Contact the site's operator." if "declined" in states else "Rerun the command later."
@@ -242,7 +242,7 @@ def _pool(
         write_result(outcome.result, out)
         lines.append(f"Wrote {out}.")
     if proof is not None and outcome.proof is not None:
-        asking.write_proof(outcome.proof, proof)
+        requester.write_proof(outcome.proof, proof)
         lines.append(
             f"Wrote {proof}. The proof contains each site's response, so treat it as equally confidential."
         )
@@ -284,8 +284,8 @@ def _say(out: Console, outcome: Outcome, lines: list[str], *, is_cut: bool) -> N
 
 
 def _explain(at: CommonOptions, client: NodeClient, sql: str, chosen: list[str], notes: list[str]) -> None:
-    from comity.steps.pooling.asking import compiled_for
     from comity.steps.pooling.compiler import site_sql
+    from comity.steps.pooling.requester import compiled_for
 
     compiled, offered = compiled_for(client, sql)
     text, sites = site_sql(compiled.plan, compiled.terms), dict[str, str]()

@@ -13,9 +13,9 @@ from comity.node.cli.authority.credential import (
 )
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.formatting import counted, short, when
 from comity.node.cli.terminal.options import SigningOptions, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show_lines, warn
-from comity.node.cli.terminal.words import counted, short, when
 
 if TYPE_CHECKING:
     from comity.node.signing.previews import PreviewContents

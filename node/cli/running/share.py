@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.formatting import minute
 from comity.node.cli.terminal.options import CommonOptions, argument, flag, option
 from comity.node.cli.terminal.output import show_lines
-from comity.node.cli.terminal.words import minute
 from comity.node.messages.commands import NEED_COALITION, completed
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, assets_as_written
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client.share_forms import ShareRecipient, ShareState
-    from comity.node.home.home import Home
+    from comity.node.client.share_schemas import ShareRecipient, ShareState
+    from comity.node.node_dir.node_directory import Home
 
 app = new_app()
 
@@ -70,7 +70,7 @@ def share(
     The node must be running.
     """
     from comity.node.client import NodeClient, share_client
-    from comity.node.client.share_forms import ShareForm
+    from comity.node.client.share_schemas import ShareForm
 
     if not asset and (to or stop):
         raise ConfigError("--to and --stop require an asset:", command="comity share ASSET")
@@ -90,7 +90,7 @@ def share(
 def _format_incoming(home: Home) -> Iterator[str]:
     """List the assets that partners share with this organization, or have stopped sharing."""
     from comity.node.core.partner_listings import index_terms
-    from comity.node.home.share_notes import read_partner_shares, shared_by_partners
+    from comity.node.node_dir.share_state import read_partner_shares, shared_by_partners
 
     by_asset = index_terms(map(read_partner_shares, home.coalitions()))
     assets = sorted(by_asset.keys() & shared_by_partners(home))

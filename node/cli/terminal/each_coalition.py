@@ -12,7 +12,7 @@ from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import label, present
 from comity.node.coalition.memberships import coalition_problems, home_coalitions
 from comity.node.core.covered_assets import OUT
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 
 

@@ -15,7 +15,7 @@ from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, compl
 from comity.protocol.errors import ComityError
 
 if TYPE_CHECKING:
-    from comity.node.home.home import Home
+    from comity.node.node_dir.node_directory import Home
 
 _TELL_THEMSELVES: Final = frozenset(
     {"coalition join", "config check", "node doctor", "node start", "node status"}
@@ -73,7 +73,7 @@ def as_typed(text: str) -> str:
 def _label(home: Home | None) -> str:
     """The word that chooses the coalition; a placeholder if none is meant; empty if no word is needed."""
     from comity.node.client.coalition_choice import label, present
-    from comity.node.home.home import find_home
+    from comity.node.node_dir.node_directory import find_home
 
     with suppress(ComityError, OSError, RuntimeError):
         place = home or find_home(None, os.environ)
@@ -92,7 +92,7 @@ def _label(home: Home | None) -> str:
 
 def local_home(given: Path | None) -> Path | None:
     """The home of the local node of the current folder, if the command only reads and there is no other home."""
-    from comity.node.home.home import HOME_VARIABLE, find_home
+    from comity.node.node_dir.node_directory import HOME_VARIABLE, find_home
 
     is_named = given is not None or HOME_VARIABLE in os.environ
     if is_named or not running().only_reads or find_home(None, os.environ).config.exists():

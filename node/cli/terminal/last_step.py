@@ -10,7 +10,7 @@ from comity.node.client import InputForm, NodeClient, NotFoundError, StepForm
 from comity.node.signing.step_options import StepOptions, step_form
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import MadeVersion
+    from comity.node.client.version_responses import MadeVersion
 
 
 def newest_lineage(client: NodeClient, asset: str) -> list[MadeVersion]:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.cli.terminal.options import ListOptions
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.time_options import seconds_of
-from comity.protocol.writing.spelling import whole_pattern
+from comity.protocol.serialization.name_escaping import whole_pattern
 
 if TYPE_CHECKING:
+    from comity.node.client.list_filters import Listed, Selection
     from comity.node.client.node_client import ListName
-    from comity.node.client.selections import Listed, Selection
 
 _PLACE: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
 _STATES_BY_LABEL: Final = {
@@ -32,7 +32,7 @@ REQUESTS_MAX: Final = 50
 
 def selection_of(at: ListOptions) -> Selection:
     """The entries that a command was asked for."""
-    from comity.node.client.selections import Selection
+    from comity.node.client.list_filters import Selection
 
     return Selection(
         since=seconds_of("--since", at.since),
@@ -103,7 +103,7 @@ def say_left_out(page: Listed, at: ListOptions) -> None:
 
     If the options match no entry, the line repeats them, so that nobody takes the list for empty.
     """
-    from comity.node.client.selections import LEFT_OUT_MAX
+    from comity.node.client.list_filters import LEFT_OUT_MAX
 
     if page.next:
         entries = {

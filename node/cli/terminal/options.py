@@ -14,7 +14,7 @@ from comity.node.cli.terminal.output import warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
 
 def option(metavar: str, text: str, *names: str) -> Any:
@@ -173,7 +173,7 @@ DraftTaxonomyOption = Annotated[
 
 def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
     """The home that a command works with."""
-    from comity.node.signing.hand import Hand
+    from comity.node.signing.context import Hand
 
     local = invocation.local_home(home)
     hand = replace(Hand.of(local or home, passphrase_file, coalition), resumes=True)

@@ -39,44 +39,44 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
-from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.claims import permitted_classes
-from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.requester import PermitNarrowed
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.forms import StepAnswer, StepForm
+from comity.attestation.evaluation.claims import permitted_classes
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.state_machines.requester import PermitNarrowed
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import StepAnswer, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by, together
-from comity.node.facts import step_answers
-from comity.node.facts.assets import asset_id
-from comity.node.facts.automation_credentials import is_apart
-from comity.node.facts.exports import closed_among
-from comity.node.facts.salting import PermittedIntent, salted_outputs
-from comity.node.facts.sealing import inputs_permitted, is_sealed, sealed_outputs
-from comity.node.facts.shares import sharing_coalitions
-from comity.node.intents.deciding import filing, joint_decision
+from comity.node.derived_state import step_responses
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.automation_credentials import is_apart
+from comity.node.derived_state.exports import closed_among
+from comity.node.derived_state.salting import PermittedIntent, salted_outputs
+from comity.node.derived_state.sealing import inputs_permitted, is_sealed, sealed_outputs
+from comity.node.derived_state.shares import sharing_coalitions
+from comity.node.intents.deciding import intent_submission, joint_decision
+from comity.node.intents.deciding.follow_up_intents import continued, note_second
 from comity.node.intents.deciding.joint_decision import (
     CoalitionAnswer,
     Place,
 )
-from comity.node.intents.deciding.second_intents import continued, note_second
-from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
-from comity.node.intents.drafting.drafts import (
-    case_of,
-)
-from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
-from comity.node.intents.drafting.shares import (
+from comity.node.intents.drafting.coalition_drafts import (
     CoalitionDraft,
     drafted,
     drafts_of,
     is_step_in_audit_mode,
     shares_in_one_way,
 )
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, realm_foreseen
+from comity.node.intents.drafting.drafts import (
+    case_of,
+)
+from comity.node.intents.drafting.filter_lists import require_lists_of_step, with_lists
 from comity.protocol.bodies.execution import Actuation, Intent
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.execution_modes import way_in
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.execution_modes import way_in
+from comity.protocol.serialization.verified import VerifiedRecord
 
 LinkedIntents: TypeAlias = Sequence[tuple[CoalitionCore, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
@@ -102,9 +102,9 @@ def submit(core: CoalitionCore, form: StepForm, defaults: Defaults) -> StepAnswe
         note_second(core, form, parts)
     filed = _file_linked(continued(core, form, defaults, parts))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(step_answers.tracked_intent(*linked).is_waiting() for linked in filed):
+    if not any(step_responses.tracked_intent(*linked).is_waiting() for linked in filed):
         for coalition, intent in filed:
-            filing.ask_if_lapsed(coalition, intent, form.context)
+            intent_submission.ask_if_lapsed(coalition, intent, form.context)
     return answer(*filed[0])
 
 
@@ -118,14 +118,14 @@ def _require_member(core: CoalitionCore) -> None:
 def _nothing_to_decide(core: CoalitionCore, form: StepForm) -> StepAnswer:
     """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
     if form.outputs:
-        return step_answers.UNGOVERNED
+        return step_responses.UNGOVERNED
     read = {other: _governed_names(other, form) for other in core.coalitions.present()}
     first = next((other for other, names in read.items() if names), None)
     if first is None:
-        return step_answers.UNGOVERNED
+        return step_responses.UNGOVERNED
     realm = realm_foreseen(first, form.credential, form.ticket)
     return replace(
-        step_answers.UNGOVERNED,
+        step_responses.UNGOVERNED,
         governed_inputs=sorted({name for names in read.values() for name in names}),
         way=way_in(realm),
         apart=realm if is_apart(first, realm) else "",
@@ -143,11 +143,11 @@ def _obligations_foreseen(core: CoalitionCore, form: StepForm, defaults: Default
 
 def _file_linked(parts: Sequence[CoalitionDraft]) -> LinkedIntents:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
-    known = [(part, filing.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
+    known = [(part, intent_submission.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
     # New intents come first, so that a crash leaves no resumed intent with a link to nothing.
     for part, resumed in sorted(known, key=lambda pair: pair[1] is not None):
-        filing.file_step(part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ())
+        intent_submission.file_step(part.core, part.form, part.chosen, resumed, ids if len(ids) > 1 else ())
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
@@ -156,7 +156,7 @@ def withdraw_undecided(linked: LinkedIntents) -> None:
     for coalition, intent in linked:
         tracked = coalition.requester.tracked(intent)
         if tracked is not None and tracked.standing in UNDECIDED:
-            filing.withdraw(coalition, intent)
+            intent_submission.withdraw(coalition, intent)
 
 
 def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
@@ -165,16 +165,18 @@ def answer(core: CoalitionCore, intent: bytes, *, by_asset: bool = False) -> Ste
     Raises:
         Refused: this node has no such intent.
     """
-    linked = [(holder, step_answers.tracked_intent(holder, own)) for holder, own in together(core, intent)]
+    linked = [(holder, step_responses.tracked_intent(holder, own)) for holder, own in together(core, intent)]
     with_assets = by_asset or len(linked) > 1
     decided = [
-        CoalitionAnswer(holder, tracked, step_answers.answer(holder, tracked.intent.id, by_asset=with_assets))
+        CoalitionAnswer(
+            holder, tracked, step_responses.answer(holder, tracked.intent.id, by_asset=with_assets)
+        )
         for holder, tracked in linked
     ]
     # One answer is its own meet.
     met = decided[0].answer if len(decided) == 1 else _apply_meet(decided, by_asset=by_asset)
     met = replace(met, governed_inputs=_inputs_verified(decided))
-    return _with_sealed(met, decided) if met.outcome in step_answers.PERMITTED else met
+    return _with_sealed(met, decided) if met.outcome in step_responses.PERMITTED else met
 
 
 def _with_sealed(met: StepAnswer, decided: Sequence[CoalitionAnswer]) -> StepAnswer:
@@ -217,7 +219,7 @@ def _apply_meet(decided: Sequence[CoalitionAnswer], *, by_asset: bool) -> StepAn
     met = joint_decision.answer_of(decided, by_asset=by_asset)
     if met.outcome == "refuse":
         withdraw_undecided([(part.core, part.tracked.intent.id) for part in decided])
-    if met.outcome not in step_answers.PERMITTED:
+    if met.outcome not in step_responses.PERMITTED:
         return met
     for decision, claims in joint_decision.narrower_claims(decided, met.outputs):
         decision.core.request(PermitNarrowed(decision.tracked.intent.id, claims))

@@ -14,12 +14,12 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import Case, Fault, Judgement
-from comity.attestation.judgement.inherited_classes import classes_given, packed
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lifting_needs import Explanation, explain, merge_assumed, supposing
-from comity.attestation.judgement.lineage import Input
-from comity.attestation.judgement.weighting import ONE
+from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.inherited_classes import classes_given, packed
+from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.unblocking_needs import Explanation, explain, merge_assumed, supposing
+from comity.attestation.evaluation.weighting import ONE
 from comity.attestation.policy.count_lint import (
     classed_as_count,
     compared_columns,
@@ -27,7 +27,8 @@ from comity.attestation.policy.count_lint import (
     looks_like_count,
     person_doubt,
 )
-from comity.node.client.forms import (
+from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import (
     ExplainAnswer,
     InputForm,
     PermittedOutput,
@@ -37,32 +38,31 @@ from comity.node.client.forms import (
     Weighed,
     WeightTerm,
 )
-from comity.node.client.problems import Refused, format_clause
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import standing_heads
-from comity.node.facts.assets import asset_id
-from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.code_reviews import detailed_needs
-from comity.node.facts.evidence import foreseen
-from comity.node.facts.step_answers import PERMITTED, claimed_outputs, way_sentence
-from comity.node.facts.undeclared_columns import with_ended
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.cause_display import causes_shown
+from comity.node.derived_state.code_reviews import detailed_needs
+from comity.node.derived_state.evidence import foreseen
+from comity.node.derived_state.step_responses import PERMITTED, claimed_outputs, way_sentence
+from comity.node.derived_state.undeclared_columns import with_ended
 from comity.node.intents.deciding.joint_decision import Place, distinct, met_outputs
-from comity.node.intents.drafting.column_notes import with_notes
+from comity.node.intents.drafting.coalition_drafts import shares
+from comity.node.intents.drafting.column_annotations import with_notes
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
 from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, outcome_of
-from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
-from comity.node.intents.drafting.shares import shares
-from comity.node.messages.sentences import cause_sentence, need_sentence
-from comity.node.messages.terms import cause_form, need_form
+from comity.node.intents.drafting.filter_lists import require_lists_of_step, with_lists
+from comity.node.messages.coded_reasons import cause_form, need_form
+from comity.node.messages.reason_text import cause_sentence, need_sentence
 from comity.protocol.bodies.execution import Actuation, Claim, Content, ItemClass, Metering
 from comity.protocol.bodies.outcome import Mode, Obligation, union
-from comity.protocol.deciding import extracts
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.vouchers import VOUCHER
+from comity.protocol.decision_inputs import extracts
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.vouchers import VOUCHER
 from comity.protocol.limits import TERMS_MAX
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 
 ORCHESTRATOR: Final = "explain"
 """The orchestrator that an intent names if it is only explained. Policy does not see it."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.node.client.export_forms import ReturnedColumns
-from comity.node.client.forms import StepForm, TermForm
+from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.problems import first_of
+from comity.node.client.step_schemas import StepForm, TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id, named_here
-from comity.node.facts.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
-from comity.node.intents.deciding.returned_notes import is_of_interest, note_returned
+from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.exports import is_closed, kind_in, lacks_entry, review_command, sign_for
+from comity.node.intents.deciding.returned_column_tracking import is_of_interest, note_returned
 from comity.node.intents.drafting.drafts import is_governed
 
 

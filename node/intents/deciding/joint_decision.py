@@ -12,13 +12,13 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from comity.attestation.machines.tracked_intent import TrackedIntent
-from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
+from comity.attestation.state_machines.tracked_intent import TrackedIntent
+from comity.node.client.step_schemas import PermittedOutput, SlotForm, StepAnswer, StepOutcome, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import crossed_by
-from comity.node.facts.exports import strictest
-from comity.node.facts.step_answers import PERMITTED, UNSETTLED, WITHDRAWN
-from comity.node.messages.terms import cause_form
+from comity.node.derived_state.exports import strictest
+from comity.node.derived_state.step_responses import PERMITTED, UNSETTLED, WITHDRAWN
+from comity.node.messages.coded_reasons import cause_form
 from comity.protocol.bodies.execution import Claim, ItemClass
 from comity.protocol.bodies.outcome import (
     Cause,
@@ -31,9 +31,9 @@ from comity.protocol.bodies.outcome import (
     ranges_of,
     union,
 )
-from comity.protocol.deciding.column_classes import KEY_BYTES
-from comity.protocol.deciding.value_obligations import LISTS
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.decision_inputs.column_classes import KEY_BYTES
+from comity.protocol.decision_inputs.value_obligations import LISTS
+from comity.protocol.serialization.name_escaping import column_as_written
 
 T = TypeVar("T")
 Place: TypeAlias = tuple[str, str]

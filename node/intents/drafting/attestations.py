@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.requester import EvidenceArrived
-from comity.node.client.evidence_forms import ContextForm
+from comity.attestation.state_machines.requester import EvidenceArrived
+from comity.node.client.evidence_schemas import ContextForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.evidence import is_challenged, measurement_in
+from comity.node.derived_state.evidence import is_challenged, measurement_in
 from comity.node.messages.validation_errors import misfit
 from comity.protocol.bodies.execution import Attestation
-from comity.protocol.deciding.evidence import binding_of
+from comity.protocol.decision_inputs.evidence import binding_of
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 
 
 def attestation(

@@ -11,10 +11,10 @@ import contextlib
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client.forms import StepForm
 from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import StepForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.automation_credentials import (
+from comity.node.derived_state.automation_credentials import (
     automation_in,
     automation_of,
     last_automation,
@@ -22,18 +22,18 @@ from comity.node.facts.automation_credentials import (
     renewed,
     usual_realm,
 )
-from comity.node.facts.revocations import state_of
-from comity.node.facts.unconfirmed_restore import require_confirmed
+from comity.node.derived_state.revocations import state_of
+from comity.node.derived_state.unconfirmed_restore import require_confirmed
 from comity.node.messages.escaping import word
 from comity.protocol.bodies.execution import LaunchTicket, RunReference
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.launch_tickets import tickets_in
+from comity.protocol.decision_inputs.launch_tickets import tickets_in
 from comity.protocol.errors import DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import PRODUCTION
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 PREVIEW: Final = "preview/"
 """The beginning of the realm of each preview."""

@@ -16,46 +16,46 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.judgement.case import Fault
-from comity.attestation.judgement.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lifting_needs import supposing
-from comity.attestation.judgement.lineage import Input, Parent, with_obligations
-from comity.attestation.judgement.recognition import translated
-from comity.attestation.machines.invalidation import version_findings
-from comity.attestation.machines.voucher_signing import VoucherChecker, vouched_state
-from comity.node.clearance.clearing import unmet_by
-from comity.node.clearance.request import Request
-from comity.node.client.forms import ColumnNoteForm, InputForm, OutputForm, StepForm
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.inherited_classes import EVERY, ColumnsByLabel, inherited, packed, unpacked
+from comity.attestation.evaluation.lineage import Input, Parent, with_obligations
+from comity.attestation.evaluation.recognition import translated
+from comity.attestation.evaluation.unblocking_needs import supposing
+from comity.attestation.state_machines.invalidation import version_findings
+from comity.attestation.state_machines.voucher_signing import VoucherChecker, vouched_state
+from comity.node.access_checks.authorization import unmet_by
+from comity.node.access_checks.request import Request
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ColumnNoteForm, InputForm, OutputForm, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.voucher_state import carried_from, lets_enter, recognitions_in
-from comity.node.facts.assets import governance_in
-from comity.node.facts.record_limits import suggest_upgrade
-from comity.node.facts.sealing import seals
-from comity.node.facts.stricter_rules import require_up_to_date
-from comity.node.intents.drafting.column_notes import copies_counted, with_copied_sources
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.record_limits import suggest_upgrade
+from comity.node.derived_state.sealing import seals
+from comity.node.derived_state.stricter_rules import require_up_to_date
+from comity.node.intents.drafting.column_annotations import copies_counted, with_copied_sources
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
 from comity.node.intents.drafting.deciding_coalitions import Division, Version
 from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
-from comity.node.intents.drafting.lists import require_periods_known
+from comity.node.intents.drafting.filter_lists import require_periods_known
 from comity.node.intents.drafting.purposes import common_purpose
+from comity.node.messages.coded_reasons import cause_form
 from comity.node.messages.escaping import word
-from comity.node.messages.terms import cause_form
 from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation, Crossing, Vouched
 from comity.protocol.bodies.outcome import union
-from comity.protocol.deciding.column_classes import column_key, keys_of
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.relied_records import lineage_of
-from comity.protocol.deciding.value_obligations import PERIOD
-from comity.protocol.deciding.vouchers import Destination, ToVouch, origin_of, stands_for
+from comity.protocol.decision_inputs.column_classes import column_key, keys_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.decision_inputs.value_obligations import PERIOD
+from comity.protocol.decision_inputs.vouchers import Destination, ToVouch, origin_of, stands_for
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX, VOUCHED_MAX
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.spelling import column_spelled
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.name_escaping import column_spelled
+from comity.protocol.serialization.verified import VerifiedRecord
 
 ROUNDS_MAX: Final = 16
 """Borders that the data of one step cross in a row, from one of its outputs to the next."""

@@ -12,22 +12,22 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
-from comity.attestation.judgement.owners import was_member
-from comity.attestation.machines.releasing import has_left_for, release_needs
-from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.attestation.evaluation.owners import was_member
+from comity.attestation.state_machines.releases import has_left_for, release_needs
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import OUT
 from comity.node.core.heads import newest_heads
-from comity.node.facts.assets import ADOPTION, asset_id, governance_in
+from comity.node.derived_state.assets import ADOPTION, asset_id, governance_in
 from comity.node.intents.drafting.drafts import assets_made, require_open
 from comity.protocol.bodies.contradictions import Slot
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.deciding.vouchers import stands_for
-from comity.protocol.writing.toml_values import date_of
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.vouchers import stands_for
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,24 +17,24 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
-from comity.attestation.judgement.case import Case
-from comity.attestation.machines.cases import build_case
-from comity.attestation.machines.records_for_ask import gather
-from comity.attestation.machines.stricter_policies import columns_listed
-from comity.node.client.forms import OutputForm, StepForm
-from comity.node.client.launch_forms import continues
+from comity.attestation.evaluation.evaluation_context import Case
+from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.state_machines.stricter_policies import columns_listed
+from comity.attestation.state_machines.vote_request_records import gather
+from comity.node.client.launch_schemas import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
+from comity.node.client.step_schemas import OutputForm, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import generations_made, replaced, standing_heads
-from comity.node.facts.assets import asset_id, governance_in
-from comity.node.facts.automation_credentials import realm_under
-from comity.node.facts.evidence import sources_named
-from comity.node.facts.exports import list_of
-from comity.node.facts.record_limits import require_bounds
-from comity.node.facts.stricter_rules import columns_outdated, require_up_to_date
+from comity.node.derived_state.assets import asset_id, governance_in
+from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.evidence import sources_named
+from comity.node.derived_state.exports import list_of
+from comity.node.derived_state.record_limits import require_bounds
+from comity.node.derived_state.stricter_rules import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
-from comity.node.intents.drafting.column_notes import copies_counted, with_notes
+from comity.node.intents.drafting.column_annotations import copies_counted, with_notes
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, credential_of, ticket_of
 from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
@@ -50,14 +50,14 @@ from comity.protocol.bodies.execution import (
     Partition,
     RunReference,
 )
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.execution_modes import Way, realm_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.execution_modes import Way, realm_of
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
-from comity.protocol.writing.spelling import column_spelled
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.name_escaping import column_spelled
 
 ATTEMPTS_MAX: Final = 100
 """Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt

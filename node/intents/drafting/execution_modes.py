@@ -13,22 +13,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-from comity.attestation.judgement.case import AssumedNeeds, Fault, Judgement
-from comity.attestation.judgement.judge import judge
-from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
+from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Fault, Judgement
+from comity.attestation.evaluation.evaluator import judge
 from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.core.core import CoalitionCore
 from comity.node.core.intent_state import decode_state
-from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.evidence import foreseen
-from comity.node.facts.step_answers import PERMITTED
+from comity.node.derived_state.cause_display import causes_shown
+from comity.node.derived_state.evidence import foreseen
+from comity.node.derived_state.step_responses import PERMITTED
 from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in
 from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.messages.terms import need_form
+from comity.node.messages.coded_reasons import need_form
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Mode, union
-from comity.protocol.deciding.execution_modes import Way, least_harmful_first, way_in
+from comity.protocol.decision_inputs.execution_modes import Way, least_harmful_first, way_in
 
 WaysTried: TypeAlias = tuple[WayTried, ...]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from comity.node.client.problems import first_of
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import is_previewed, standing_heads
-from comity.node.facts.assets import named_here
+from comity.node.derived_state.assets import named_here
 from comity.node.messages.escaping import word
 
 

@@ -10,8 +10,8 @@ import msgspec
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.governance import Credential
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.identifiers import Code
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import Code
 
 
 def purpose_of(core: CoalitionCore, named: str) -> str:

@@ -15,16 +15,16 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.judgement.case import Case, Fault
-from comity.attestation.judgement.claims import columns_within
-from comity.attestation.judgement.inherited_classes import labels_of
-from comity.attestation.judgement.judge import judge
-from comity.node.client.column_forms import ContactColumns
-from comity.node.client.forms import StepForm, TermForm
+from comity.attestation.evaluation.claims import columns_within
+from comity.attestation.evaluation.evaluation_context import Case, Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.inherited_classes import labels_of
+from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import StepForm, TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.assets import asset_id
-from comity.node.facts.audit_mode_outcomes import (
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.audit_mode_outcomes import (
     ALIVE,
     GAP,
     UNGOVERNED,
@@ -33,7 +33,7 @@ from comity.node.facts.audit_mode_outcomes import (
     seen_in,
     state_foreseen,
 )
-from comity.node.facts.causes_shown import causes_by_mode
+from comity.node.derived_state.cause_display import causes_by_mode
 from comity.node.intents.deciding.explanations import (
     counting_warnings,
     missing_partitions,
@@ -44,16 +44,16 @@ from comity.node.intents.drafting.credentials_and_tickets import Defaults, defau
 from comity.node.intents.drafting.drafts import assets_made, is_governed
 from comity.node.intents.drafting.input_hints import input_hint
 from comity.node.intents.runs.launches import WAITING
-from comity.node.messages.sentences import with_counting
-from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.messages.coded_reasons import cause_form, need_form, obligation_form
+from comity.node.messages.reason_text import with_counting
 from comity.node.store.rows import Observation
 from comity.protocol.bodies.execution import ClassJudgement, ItemClass
 from comity.protocol.bodies.outcome import Mode, Outcome, union
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.spelling import column_as_written
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.name_escaping import column_as_written
 
 DAYS_KEPT: Final = 90
 """Days after which an observation is forgotten that was not made again."""

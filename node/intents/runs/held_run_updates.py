@@ -14,15 +14,15 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.machines.tracked_intent import UNDECIDED
-from comity.node.client.forms import StepAnswer, StepForm, TermForm
-from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.node.client.launch_schemas import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
+from comity.node.client.step_schemas import StepAnswer, StepForm, TermForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import together
 from comity.node.core.heads import is_overtaken
-from comity.node.facts.assets import asset_id
-from comity.node.facts.evidence import has_device, is_challenged
-from comity.node.facts.held_run_lookup import (
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.evidence import has_device, is_challenged
+from comity.node.derived_state.held_run_lookup import (
     UNHEARD_S_MAX,
     HeldRun,
     HeldStep,
@@ -31,17 +31,17 @@ from comity.node.facts.held_run_lookup import (
     held_runs,
     store_of_runs,
 )
-from comity.node.facts.intent_status import is_same_work
-from comity.node.facts.step_answers import UNGOVERNED, UNSETTLED, WITHDRAWN
+from comity.node.derived_state.intent_status import is_same_work
+from comity.node.derived_state.step_responses import UNGOVERNED, UNSETTLED, WITHDRAWN
 from comity.node.intents.deciding.decisions import answer
-from comity.node.intents.deciding.filing import withdraw
+from comity.node.intents.deciding.intent_submission import withdraw
+from comity.node.intents.drafting.coalition_drafts import lacking_inputs
 from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
 from comity.node.intents.drafting.drafts import columns_made, run_of
-from comity.node.intents.drafting.shares import lacking_inputs
 from comity.node.store.rows import RunRow
 from comity.protocol.bodies.execution import Intent
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 
 HEARD_EVERY_S: Final = 3_600
 """The least time between two notes in the store that a queue has asked for a run. The queue asks every second."""

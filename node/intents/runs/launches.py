@@ -12,8 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from comity.node.client.forms import ExplainAnswer, StepAnswer, StepForm, TermForm
-from comity.node.client.launch_forms import (
+from comity.node.client.launch_schemas import (
     LAUNCHED_LATER_MAX,
     LAUNCHED_STEPS_MAX,
     LaunchedStep,
@@ -21,18 +20,19 @@ from comity.node.client.launch_forms import (
     RunStanding,
 )
 from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import ExplainAnswer, StepAnswer, StepForm, TermForm
 from comity.node.core.core import CoalitionCore
-from comity.node.facts.evidence import has_device
-from comity.node.facts.step_answers import PERMITTED, UNGOVERNED, UNSETTLED
+from comity.node.derived_state.evidence import has_device
+from comity.node.derived_state.step_responses import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.intents.deciding.decisions import answer, submit
 from comity.node.intents.deciding.explanations import explain_step
+from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted, is_step_in_audit_mode
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
-from comity.node.intents.drafting.shares import CoalitionDraft, drafted, is_step_in_audit_mode
 from comity.node.intents.runs import held_run_updates
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.encoding import pack
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.identifiers import sha256
 
 REPEAT_S_MIN: Final = 60
 REPEAT_S_MAX: Final = 3_600

@@ -5,8 +5,8 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from comity.node.messages.catalogue import FAMILIES, CausePage, Family, pages
-from comity.node.messages.sentences import example_of
+from comity.node.messages.catalog import FAMILIES, CausePage, Family, pages
+from comity.node.messages.reason_text import example_of
 from manual import DOCS
 
 SPEC = DOCS / "spec" / "causes.md"

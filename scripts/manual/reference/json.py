@@ -6,7 +6,10 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, get_args
 
 from comity.node.api.openapi import field_words, schemas_of
-from comity.node.client.answers import (
+from comity.node.client.evidence_schemas import EvidenceCheck
+from comity.node.client.explanation_responses import Reasons
+from comity.node.client.governance_responses import ObservationReport
+from comity.node.client.responses import (
     CoalitionStatuses,
     DecisionDetails,
     IntentDetails,
@@ -15,11 +18,8 @@ from comity.node.client.answers import (
     NodeStatus,
     WaitingIntent,
 )
-from comity.node.client.evidence_forms import EvidenceCheck
-from comity.node.client.governance_answers import ObservationReport
-from comity.node.client.reason_answers import Reasons
-from comity.node.client.subject_forms import SubjectReport
-from comity.node.client.version_answers import (
+from comity.node.client.subject_index_schemas import SubjectReport
+from comity.node.client.version_responses import (
     AdoptionReport,
     AssetsMade,
     AssetUses,
@@ -27,7 +27,7 @@ from comity.node.client.version_answers import (
     Lineage,
     PartitionList,
 )
-from comity.node.messages.sentences import STANDINGS
+from comity.node.messages.reason_text import STANDINGS
 from manual.markdown import prose, table
 
 _TYPES: Final[Mapping[str, type]] = {

@@ -1,9 +1,9 @@
-"""The events of the node's log, from `comity.node.telemetry.log_catalogue`."""
+"""The events of the node's log, from `comity.node.telemetry.log_catalog`."""
 
 from __future__ import annotations
 
 from comity.node.telemetry import log_lines
-from comity.node.telemetry.log_catalogue import COMMON_FIELDS, EVENTS
+from comity.node.telemetry.log_catalog import COMMON_FIELDS, EVENTS
 from manual.markdown import table
 
 _INTRODUCTION = """\

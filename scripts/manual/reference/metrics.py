@@ -1,11 +1,11 @@
-"""The metrics of a node, from `comity.node.telemetry.metrics_catalogue`."""
+"""The metrics of a node, from `comity.node.telemetry.metrics_catalog`."""
 
 from __future__ import annotations
 
 from comity.node.api.metrics_routes import CONNECTIONS_MAX
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, OTHER, Metrics
 from comity.node.telemetry.metrics_at_scrape import FRESH_S
-from comity.node.telemetry.metrics_catalogue import GROUPS, PROCESS_METRICS
+from comity.node.telemetry.metrics_catalog import GROUPS, PROCESS_METRICS
 from manual.markdown import table
 
 _INTRODUCTION = """\

@@ -25,8 +25,8 @@ _MODULES: Final[dict[str, tuple[str, ...]]] = {
     "comity": (),
     "comity.dagster_bridge": (),
     "comity.dagster_bridge.ungoverned_tests": ("ungoverned_tests",),
-    "comity.node.signing.hand": ("Hand",),
-    "comity.node.signing.asking": ("TicketWords", "launch_ticket"),
+    "comity.node.signing.context": ("Hand",),
+    "comity.node.signing.approvals_and_tickets": ("TicketWords", "launch_ticket"),
     "comity.node.launching.dagster_webserver": (),
 }
 """The public names of each module. If none are listed, they are those of its `__all__`."""
@@ -46,7 +46,7 @@ _KEYS_IN: Final = (
     "node/client",
     "node/launching",
     "node/sql_tracing",
-    "node/subjects",
+    "node/data_subjects",
 )
 """The packages with constants that name a metadata key or a tag."""
 

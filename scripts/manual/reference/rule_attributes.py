@@ -22,8 +22,8 @@ from comity.node.coalition.policy_file_keys import (
     ReleaseEntry,
     TableEntry,
 )
-from comity.node.messages.catalogue import Family, page_for
-from comity.protocol.deciding.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
+from comity.node.messages.catalog import Family, page_for
+from comity.protocol.decision_inputs.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
 from manual.markdown import table
 
 _INTRODUCTION: Final = """\

@@ -1,10 +1,10 @@
-"""The keys of `node.toml`, from `comity.node.home.config`."""
+"""The keys of `node.toml`, from `comity.node.node_dir.config`."""
 
 from __future__ import annotations
 
 from itertools import groupby
 
-from comity.node.home.config import PEERS_MAX, Setting, settings
+from comity.node.node_dir.config import PEERS_MAX, Setting, settings
 from manual.markdown import table
 
 _INTRODUCTION = """\

@@ -12,8 +12,8 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
-from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import (
+from comity.node.client.step_schemas import DatasetForm
+from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
     PSEUDONYM_FORM,

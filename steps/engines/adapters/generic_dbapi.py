@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
-from comity.steps.engines.port import BATCH_ROWS, Engine, Kind
+from comity.steps.engines.engine_base import BATCH_ROWS, Engine, Kind
 from comity.steps.engines.table import Name
 
 _PARSERS: Final = {

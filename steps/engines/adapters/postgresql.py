@@ -14,8 +14,8 @@ from datetime import UTC, date, datetime
 from functools import cache
 from typing import Any, Final
 
-from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import (
+from comity.node.client.step_schemas import DatasetForm
+from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     HAS_ROW_SECURITY,
     IS_VIEW,

@@ -17,9 +17,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.steps.engines.adapters.generic_dbapi import Other
-from comity.steps.engines.port import (
+from comity.steps.engines.engine_base import (
     IS_VIEW,
     PSEUDONYM_FORM,
     Computed,

@@ -19,8 +19,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, ClassVar, Final
 
-from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import (
+from comity.node.client.step_schemas import DatasetForm
+from comity.steps.engines.engine_base import (
     BATCH_ROWS,
     IS_VIEW,
     PSEUDONYM_FORM,

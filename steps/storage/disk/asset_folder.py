@@ -41,7 +41,7 @@ from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     are_aliases,
@@ -84,7 +84,7 @@ from comity.steps.storage.disk.locks import (
 )
 from comity.steps.storage.disk.sealed_files import SealedFile, VersionFile, sealed_at
 from comity.steps.storage.generations import Generation, actuation_in, generation_of, number_after
-from comity.steps.storage.port import FileError, disk_errors, words_of
+from comity.steps.storage.interfaces import FileError, disk_errors, words_of
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:

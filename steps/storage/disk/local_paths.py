@@ -74,7 +74,7 @@ def require_room(path: Path) -> None:
     Raises:
         ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
     """
-    from comity.node.host.local_files import is_special
+    from comity.node.os_utils.local_files import is_special
     from comity.steps.storage.disk.asset_folder import sidecar_of
 
     for place in (path, sidecar_of(path)):

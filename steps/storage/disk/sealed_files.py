@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeAlias
 
-from comity.node.client.key_forms import ciphers
+from comity.node.client.key_transport import ciphers
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sealing import (
     CONTENT_SALT_BYTES,
@@ -28,7 +28,7 @@ from comity.steps.storage.disk.large_files import (
     copy_of,
     under_salt,
 )
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.open_file import OpenFile
 
 PART_BYTES: Final = 262_144

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.file_system import GROUP, PRIVATE, Modes, copy_rights, set_mode
 from comity.steps.storage.duckdb.attaching import connect
-from comity.steps.storage.port import FileError, disk_errors
+from comity.steps.storage.interfaces import FileError, disk_errors
 
 Connection: TypeAlias = Any
 """A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""

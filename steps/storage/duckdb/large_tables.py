@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 from comity.steps.storage.duckdb.attaching import use_all_cores
 from comity.steps.storage.duckdb.connection import Connection, asked
 from comity.steps.storage.duckdb.versions import LARGE, keep_types, table_of, write_rows
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.duckdb_types import quoted, reader_of
 from comity.steps.tables.open_file import OpenFile
 
@@ -45,7 +45,7 @@ class StoredTable:
 
     @property
     def schema(self) -> Any:
-        from comity.steps.tables.kept_types import in_utc
+        from comity.steps.tables.original_types import in_utc
 
         return in_utc(self._reader("*", "LIMIT 0").schema.empty_table()).schema
 
@@ -55,7 +55,7 @@ class StoredTable:
     def tables(self, names: Sequence[str] | None = None) -> Generator[Table]:
         """The rows of some columns, or of all, in batches."""
         from comity.steps.tables.arrow import pa
-        from comity.steps.tables.kept_types import in_utc
+        from comity.steps.tables.original_types import in_utc
 
         for batch in self._reader("*" if names is None else ", ".join(map(quoted, names))):
             yield in_utc(pa.Table.from_batches([batch]))
@@ -74,7 +74,7 @@ def write(connection: Connection, table: Batches) -> tuple[str, TableDigest]:
     """
     from comity.steps.tables.arrow import pa
     from comity.steps.tables.digest import LargeDigest, plain_table
-    from comity.steps.tables.kept_types import SeenTypes
+    from comity.steps.tables.original_types import SeenTypes
 
     failed: list[BaseException] = []
     types = SeenTypes(table.schema)
@@ -132,7 +132,7 @@ def read(
     """
     from comity.steps.tables.batches import Batches
     from comity.steps.tables.digest import LargeDigest
-    from comity.steps.tables.kept_types import TypesChangedError, typed_batches
+    from comity.steps.tables.original_types import TypesChangedError, typed_batches
     from comity.steps.tables.parquet_batches import ParquetTable, write_copy
 
     table = StoredTable(connection, table_of(name))

@@ -14,11 +14,11 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.errors import ConfigError
-from comity.steps.permits.checking import Result, require_within, result_in
-from comity.steps.permits.nested_fields import require_flat
-from comity.steps.permits.obligations import as_met, withholds
+from comity.steps.enforcement.checking import Result, require_within, result_in
+from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
 from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
@@ -45,7 +45,7 @@ from comity.steps.storage.duckdb.versions import (
     view_of,
 )
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.port import (
+from comity.steps.storage.interfaces import (
     TOGETHER_BYTES,
     TOGETHER_MAX,
     FileError,
@@ -135,7 +135,7 @@ class KeptTable:
 
     def parsed(self) -> object:
         """The table with the types that it had before the database kept it."""
-        from comity.steps.tables.kept_types import typed
+        from comity.steps.tables.original_types import typed
 
         return self.table if self.version.is_large else typed(self.table, self.types)
 
@@ -222,7 +222,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
     def prepare(self, table: Table | Batches) -> PreparedTable:
         from comity.steps.tables.batches import in_batches
         from comity.steps.tables.digest import plain_table
-        from comity.steps.tables.kept_types import types_of
+        from comity.steps.tables.original_types import types_of
 
         large = in_batches(table)
         plain = plain_table(table if large is None else large.schema.empty_table())
@@ -237,7 +237,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
-        from comity.steps.permits.restriction import nested_columns, restricted
+        from comity.steps.enforcement.restriction import nested_columns, restricted
         from comity.steps.tables.batches import Batches, first_batches, whole
 
         path = Path(written.path)
@@ -311,7 +311,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
 
     def shared_file(self, staged: StagedTable, prepared: PreparedTable) -> WriteContent:
         from comity.steps.tables.batches import Batches
-        from comity.steps.tables.kept_types import typed
+        from comity.steps.tables.original_types import typed
         from comity.steps.tables.parquet_batches import write_table
 
         def write(file: BinaryIO) -> None:

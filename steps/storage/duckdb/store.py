@@ -11,7 +11,7 @@ from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
 from comity.steps.storage.duckdb.storage import DuckDBStorage, KeptTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import StoredVersion
+from comity.steps.storage.interfaces import StoredVersion
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 
 

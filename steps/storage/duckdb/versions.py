@@ -25,13 +25,13 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import parts_of
+from comity.protocol.serialization.name_escaping import parts_of
 from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_BYTES_MAX
 from comity.steps.storage.disk.large_files import FILE_BYTES_MAX
 from comity.steps.storage.duckdb.attaching import use_all_cores
 from comity.steps.storage.duckdb.connection import Connection, asked
 from comity.steps.storage.generations import generation_of, number_after
-from comity.steps.storage.port import FileError, Slot
+from comity.steps.storage.interfaces import FileError, Slot
 from comity.steps.tables.duckdb_types import literal, quoted
 
 OWN_SCHEMA: Final = "comity"

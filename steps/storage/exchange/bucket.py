@@ -30,7 +30,7 @@ from comity.steps.storage.disk.large_files import ReadFile, WriteContent, under_
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_in
 from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 
 PIECE_BYTES: Final = 16 * 1_048_576
 """Bytes that are sent or fetched at once: enough to use a network well, and little beside a table."""

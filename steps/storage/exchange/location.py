@@ -38,7 +38,7 @@ from comity.steps.storage.disk.large_files import ReadFile, WriteContent, copy_o
 from comity.steps.storage.disk.locks import folder_lock
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
 from comity.steps.storage.generations import digest_in, generation_of
-from comity.steps.storage.port import FileError, disk_errors
+from comity.steps.storage.interfaces import FileError, disk_errors
 from comity.steps.tables.formats import FORMATS
 from comity.steps.tables.open_file import OpenFile
 

@@ -33,10 +33,10 @@ from comity.node.client import (
     ReleaseForm,
     TermForm,
 )
-from comity.node.client.governance_forms import KeptResults, OldVersion, copy_codes
+from comity.node.client.governance_schemas import KeptResults, OldVersion, copy_codes
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     AssetFolder,
@@ -48,11 +48,11 @@ from comity.steps.storage.disk.asset_folder import (
 from comity.steps.storage.disk.large_files import WriteContent
 from comity.steps.storage.disk.locks import delete_staged
 from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at
-from comity.steps.storage.exchange.deleting import delete_copies
+from comity.steps.storage.exchange.deletion import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
 from comity.steps.storage.exchange.settings import SharedLocations
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import as_sentence
 
 NOTE_BYTES_MAX: Final = 64

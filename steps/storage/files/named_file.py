@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import ClassVar, Self
 
 from comity.node.client import PermittedOutput
-from comity.node.client.forms import DatasetForm
-from comity.steps.permits.obligations import limits
+from comity.node.client.step_schemas import DatasetForm
+from comity.steps.enforcement.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.disk.asset_folder import AssetFolder
@@ -18,7 +18,7 @@ from comity.steps.storage.exchange.location import FolderExchange
 from comity.steps.storage.files.storage import FilesStorage, StagedFile
 from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.port import MeasuredVersion, Slot
+from comity.steps.storage.interfaces import MeasuredVersion, Slot
 from comity.steps.storage.samples_and_previews import is_kept_apart
 from comity.steps.storage.store import VERSIONS_MAX
 from comity.steps.tables.formats import unwritable

@@ -19,7 +19,7 @@ from comity.protocol.bodies.execution import Actuation
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import MAGIC, Heading, secret_id
 from comity.protocol.exchange.sidecar import decode_sidecar, salt_in, with_salt
-from comity.protocol.writing.spelling import AssetName
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.storage.disk.asset_folder import (
     INTERMEDIATE_FOLDER,
     NEXT_FOLDER,
@@ -41,7 +41,7 @@ from comity.steps.storage.disk.sealed_files import SealedFile, sealed_at, sealed
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.settings import location
 from comity.steps.storage.generations import actuation_in
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 
 _BESIDE: Final = (VERSIONS_FOLDER, NEXT_FOLDER, RESULTS_FOLDER)
 """Folders whose files belong to a file above them."""

@@ -16,12 +16,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
-from comity.node.client.forms import DatasetForm
+from comity.node.client.step_schemas import DatasetForm
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES, MAGIC, Heading, salted
 from comity.protocol.exchange.sidecar import with_salt
-from comity.steps.permits.checking import Result, require_within, result_in
-from comity.steps.permits.column_names import groups_for, replaced_names
-from comity.steps.permits.obligations import as_met, changes_values, withholds
+from comity.steps.enforcement.checking import Result, require_within, result_in
+from comity.steps.enforcement.column_names import groups_for, replaced_names
+from comity.steps.enforcement.obligations import as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared_columns import DeclaredColumns, require_declared
 from comity.steps.storage.disk.asset_folder import (
@@ -54,7 +54,7 @@ from comity.steps.storage.disk.sealed_files import (
     sealing,
 )
 from comity.steps.storage.generations import actuation_in
-from comity.steps.storage.port import (
+from comity.steps.storage.interfaces import (
     NO_KEY,
     TOGETHER_BYTES,
     FileError,
@@ -71,7 +71,7 @@ from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
-    from comity.steps.permits.restriction import RestrictedTable
+    from comity.steps.enforcement.restriction import RestrictedTable
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
 
@@ -257,7 +257,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             )
         try:
             if self.form == "csv":
-                from comity.steps.tables.csv_normalizing import uniform_csv
+                from comity.steps.tables.csv_normalization import uniform_csv
 
                 whole = replace(whole, data=uniform_csv(whole.data, written))
             if permitted is not None and (withholds(permitted) or (self.narrows and permitted.columns)):
@@ -275,7 +275,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         Raises:
             UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
         """
-        from comity.steps.permits.restriction import restricted
+        from comity.steps.enforcement.restriction import restricted
 
         cells, is_csv = written_cells(large or whole.data, self.form), self.form == "csv"
         try:

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from comity.node.client import NodeClient, NotFoundError
-from comity.node.client.governance_forms import OldVersion
+from comity.node.client.governance_schemas import OldVersion
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import AssetName, AssetSlot, parts_of
+from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, parts_of
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LARGE_FILE_BYTES, LargeFile, ReadFile, opened_large
 from comity.steps.storage.disk.local_paths import local_path
-from comity.steps.storage.exchange.deleting import delete_copies
+from comity.steps.storage.exchange.deletion import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, name_of
 from comity.steps.storage.exchange.partner_copies import (
     NOT_PUBLISHED,
@@ -31,7 +31,14 @@ from comity.steps.storage.exchange.partner_copies import (
 )
 from comity.steps.storage.exchange.settings import Locations, SharedLocations, shared_locations
 from comity.steps.storage.files.storage import FilesStorage, FormattedFile
-from comity.steps.storage.port import FileError, FileMissingError, Slot, StoredVersion, WrittenFile, words_of
+from comity.steps.storage.interfaces import (
+    FileError,
+    FileMissingError,
+    Slot,
+    StoredVersion,
+    WrittenFile,
+    words_of,
+)
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 from comity.steps.tables.formats import FORMATS, Format
 

@@ -10,14 +10,14 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain, ticket_for, widened
 from comity.attestation.authority.findings import Finding
-from comity.attestation.judgement.approvals import approvals_for
+from comity.attestation.evaluation.approvals import approvals_for
 from comity.protocol.bodies.execution import Item, ItemClass, Observation
 from comity.protocol.bodies.governance import AuthorityClass, Credential, Taxonomy
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import CHAIN_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World, key, taxonomy_body
 
 DPO = "data-protection-officer"

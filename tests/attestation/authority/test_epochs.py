@@ -24,8 +24,8 @@ from comity.attestation.authority.signing import add_signature, key_id
 from comity.protocol.bodies.governance import Commit, Epoch, Member, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import MEMBERS_MAX
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, encode_header
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, encode_header
 from specimens import SALT, T0, Pen, digest, key, specimens
 
 A, B, C, D = "a.example", "b.example", "c.example", "d.example"

@@ -16,12 +16,12 @@ from comity.attestation.authority.epochs import epoch_problem
 from comity.attestation.authority.signing import P256, key_id, key_problem, low_s, verify_signature
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.coalition.founding import certify, draft_genesis, epoch_of, sign_draft, write_epoch
+from comity.node.coalition.epoch_signing import certify, draft_genesis, epoch_of, sign_draft, write_epoch
+from comity.node.coalition.file_verification import verified
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.verifying import verified
 from comity.protocol.bodies.governance import PublicKey
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ComityError, ConfigError
 from houses import card_of, draft, hand_of, make_member, sign
 from machine_tools import ROOT, cannot

@@ -26,7 +26,7 @@ from comity.attestation.authority.signing import (
 )
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.errors import ConfigError, VerificationError
-from comity.protocol.writing.envelope import assemble, pre_authentication_encoding
+from comity.protocol.serialization.envelope import assemble, pre_authentication_encoding
 from specimens import NORTH, SOUTH, key, seed_of, specimens
 
 ORDER = 2**252 + 27742317777372353535851937790883648493

@@ -15,11 +15,11 @@ from comity.attestation.authority.verification import KeyDirectory, verify, veri
 from comity.protocol.bodies.governance import Credential, Epoch, OwnerPolicy, PublicKey
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, assemble, encode_header
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, assemble, encode_header
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import KINDS
 from specimens import NORTH, RULES, SALT, SOUTH, T0, YEAR, Pen, certificate, key, specimens
 
 ROOT = Path(__file__).parents[3]
@@ -373,7 +373,7 @@ def test_only_verification_makes_verified_records() -> None:
         "VerifiedRecord[Vote](1)",
         "verified.VerifiedRecord(1)",
         "verified.VerifiedRecord[Any](1)",
-        "from comity.protocol.writing.verified import VerifiedRecord as Record",
+        "from comity.protocol.serialization.verified import VerifiedRecord as Record",
     ],
 )
 def test_a_forged_verified_record_would_be_seen(source: str) -> None:

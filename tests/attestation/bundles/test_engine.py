@@ -10,8 +10,8 @@ import pytest
 
 from comity.attestation.bundles import engine_ids as engine_module
 from comity.attestation.bundles.engine_ids import ENGINES, engine_id, results_digest, vectors, vectors_digest
-from comity.attestation.judgement import judge as judgement_module
-from comity.protocol.deciding.editions import Edition, engine_for
+from comity.attestation.evaluation import evaluator as judgement_module
+from comity.protocol.decision_inputs.editions import Edition, engine_for
 from conformance import build
 
 GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"

@@ -15,15 +15,15 @@ from comity.attestation.bundles import offline
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.judgement.case import Case, Fault, Judgement
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.tally import full_extents
+from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.tally import full_extents
 from comity.protocol.bodies.execution import Claim, Permit
 from comity.protocol.bodies.outcome import Mode, execute
 from comity.protocol.errors import ComityError, DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
-from comity.protocol.writing.envelope import assemble
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import assemble
+from comity.protocol.serialization.identifiers import sha256
 from stories import Pooled, roots_of
 from world import ENGINES, INSTITUTE, NORTH, START, World
 

@@ -20,9 +20,9 @@ from comity.attestation.bundles.roots import (
 )
 from comity.protocol.errors import ConfigError, VerificationError
 from comity.protocol.limits import INT_MAX, ROOTS_BYTES_MAX
-from comity.protocol.writing.identifiers import UNSHOWN
-from comity.protocol.writing.toml_document import parse_toml
-from comity.protocol.writing.toml_values import date_of, quote, seconds_of
+from comity.protocol.serialization.identifiers import UNSHOWN
+from comity.protocol.serialization.toml_document import parse_toml
+from comity.protocol.serialization.toml_values import date_of, quote, seconds_of
 
 DIGESTS = st.binary(min_size=32, max_size=32)
 TEXT = st.from_regex(f"[^{UNSHOWN}]{{0,255}}", fullmatch=True)

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.deciding.evidence import PCRS, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Quoted
 from made_tpm import MadeTpm
 
 T, NONCE = 1_790_000_000, bytes(range(32))

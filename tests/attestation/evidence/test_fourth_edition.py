@@ -14,9 +14,9 @@ from comity.attestation.evidence.chains import ChainSearch
 from comity.attestation.evidence.needed_endorsements import needed
 from comity.attestation.evidence.verdict import UnsoundError, VerifierContext, firmware_lines, platform_of
 from comity.attestation.evidence.verifying import platform_caveats, verify
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import Quoted
-from comity.protocol.writing.encoding import encode
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.evidence import Quoted
+from comity.protocol.serialization.encoding import encode
 from made_evidence import AUTHORITY, LEAF, Party
 from made_tpm import MadeTpm
 

@@ -10,7 +10,7 @@ from comity.attestation.evidence import nitro, snp, tdx
 from comity.attestation.evidence.certificates import certificates_in
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.deciding.evidence import Quoted
+from comity.protocol.decision_inputs.evidence import Quoted
 
 JUNE_2025, YEAR = 1_750_400_000, 365 * 86_400
 MILAN = ("snp/milan_vcek.der", "snp/milan2_vcek.der", "snp/milan_cert_chain.pem")

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
 from comity.node.core.tpm_wrapping import wrapped
-from comity.protocol.deciding.evidence import PCRS, Quoted
+from comity.protocol.decision_inputs.evidence import PCRS, Quoted
 from comity.protocol.errors import DecodeError
 from comity.steps.evidence.devices import device_of
 from comity.steps.evidence.tpm import PASSWORD, Command, connected, first_of

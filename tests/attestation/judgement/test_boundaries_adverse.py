@@ -11,16 +11,16 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import refuse
-from comity.attestation.judgement.adverse import AdverseEffects, concerned_ids, weigh_adverse
-from comity.attestation.judgement.reporting_rights import ReportingRights
+from comity.attestation.evaluation.adverse import AdverseEffects, concerned_ids, weigh_adverse
+from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import slot_of
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.governance import Revocation
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 from stories import permit_of
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 

@@ -12,21 +12,21 @@ import pytest
 from altered import bodied, headed
 from asked import Asked
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.evidence import (
+from comity.attestation.evaluation.evidence import (
     AFFIRMING,
     NONE,
     UNRECOGNISED,
     EvidenceResult,
     appraise,
 )
-from comity.attestation.judgement.weighting import CONTINUITY, OBSERVATION_WEIGHT_MAX, TIER_WEIGHTS, combine
+from comity.attestation.evaluation.weighting import CONTINUITY, OBSERVATION_WEIGHT_MAX, TIER_WEIGHTS, combine
 from comity.protocol.bodies.execution import Attestation
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.evidence import binding_of
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.evidence import binding_of
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from world import CONTEXT, FOUR, INSTITUTE, NORTH, SOUTH, START, World, policy_body
 
 OTHER = sha256(b"another")

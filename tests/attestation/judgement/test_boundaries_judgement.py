@@ -12,12 +12,12 @@ import pytest
 from altered import bodied, headed
 from asked import Asked
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import ClassWorking, Fault
-from comity.attestation.judgement.judge import judge
+from comity.attestation.evaluation.evaluation_context import ClassWorking, Fault
+from comity.attestation.evaluation.evaluator import judge
 from comity.protocol.bodies.execution import Item, ItemClass, Observation, ScopeEpoch
 from comity.protocol.bodies.governance import Consent, OwnerPolicy, ReferenceValues, Revocation
 from comity.protocol.bodies.outcome import Mode, Obligation
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     ASK_AGE_S_MAX,
@@ -26,9 +26,9 @@ from comity.protocol.limits import (
     OWNERS_MAX,
     TERMS_MAX,
 )
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from stories import permit_of
 from world import INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 

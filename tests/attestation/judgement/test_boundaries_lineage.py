@@ -10,8 +10,8 @@ import pytest
 
 from altered import bodied, headed
 from comity.attestation.authority.findings import Finding
-from comity.attestation.judgement.claims import item_filled
-from comity.attestation.judgement.lineage import (
+from comity.attestation.evaluation.claims import item_filled
+from comity.attestation.evaluation.lineage import (
     Certificates,
     Input,
     actuation_problem,
@@ -19,7 +19,7 @@ from comity.attestation.judgement.lineage import (
     realm_problem,
     state_after,
 )
-from comity.attestation.judgement.owners import (
+from comity.attestation.evaluation.owners import (
     is_live,
     live_owners,
     owner_policies,
@@ -30,12 +30,12 @@ from comity.attestation.judgement.owners import (
 from comity.protocol.bodies.execution import Actuation, Claim, Intent, Item, ItemClass, Permit
 from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.bodies.outcome import Extent, Mode, Obligation
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import ITEMS_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from stories import permit_of
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 

@@ -11,7 +11,7 @@ import pytest
 
 from altered import headed
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.tally import (
+from comity.attestation.evaluation.tally import (
     PermittedByQuorum,
     RefusedByQuorum,
     Undecided,
@@ -24,10 +24,10 @@ from comity.attestation.judgement.tally import (
 from comity.protocol.bodies.execution import Ask, Claim, ClassJudgement, Permit, Refusal, ScopeEpoch, Vote
 from comity.protocol.bodies.governance import Member
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Need, Obligation, Outcome
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import LEASE_S
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from world import BOARD, ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World, key
 
 STATE = GovernanceState(tier=0, realm="production", owners=(NORTH,), purpose="care", weight=500_000)

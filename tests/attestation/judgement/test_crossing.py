@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.protocol.bodies.execution import Crossing, Item, ItemClass
-from comity.protocol.deciding.editions import Edition, excess
+from comity.protocol.decision_inputs.editions import Edition, excess
 from stories import crossing
 from world import NORTH, SOUTH, World
 

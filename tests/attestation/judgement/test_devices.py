@@ -15,10 +15,11 @@ import made_evidence
 from asked import Asked
 from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, signed
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import AssumedNeeds
-from comity.attestation.judgement.evidence import EvidenceResult, appraise
-from comity.attestation.judgement.lifting_needs import explain
-from comity.attestation.machines.requester import (
+from comity.attestation.evaluation.evaluation_context import AssumedNeeds
+from comity.attestation.evaluation.evidence import EvidenceResult, appraise
+from comity.attestation.evaluation.unblocking_needs import explain
+from comity.attestation.policy.lint import lint
+from comity.attestation.state_machines.requester import (
     EVIDENCE_WAIT_S,
     EvidenceArrived,
     IntentFiled,
@@ -26,13 +27,12 @@ from comity.attestation.machines.requester import (
     SendAsk,
     TimePassed,
 )
-from comity.attestation.policy.lint import lint
 from comity.protocol.bodies.execution import Content
 from comity.protocol.bodies.governance import Endorsement
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from made_tpm import MadeTpm
 from stories import share
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, key, policy_body

@@ -9,16 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.judgement import lifting_needs as explaining
-from comity.attestation.judgement.case import AssumedNeeds, Case, Fault
-from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lifting_needs import Explanation, explain, grant, supposing
-from comity.attestation.machines.cases import build_case
-from comity.attestation.machines.records_for_ask import gather
+from comity.attestation.evaluation import unblocking_needs as explaining
+from comity.attestation.evaluation.evaluation_context import AssumedNeeds, Case, Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.unblocking_needs import Explanation, explain, grant, supposing
+from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.state_machines.vote_request_records import gather
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, Need
 from comity.protocol.limits import LIFT_SEARCH_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from world import INSTITUTE, NORTH, RULES, START, World, policy_body
 
 BASE = """

@@ -7,8 +7,8 @@ import pytest
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Mode
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.extracts import extract_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import extract_of
 from stories import permit_of
 from world import INSTITUTE, NORTH, World, policy_body
 

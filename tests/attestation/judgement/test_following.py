@@ -9,18 +9,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.judgement.case import CompiledPolicy
-from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.cases import build_case
-from comity.attestation.machines.records_for_ask import gather
-from comity.attestation.machines.stricter_policies import columns_withheld
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy
+from comity.attestation.evaluation.evaluator import judge
 from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.state_machines.stricter_policies import columns_withheld
+from comity.attestation.state_machines.vote_request_records import gather
 from comity.protocol.bodies.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.bodies.outcome import Mode, Obligation, indices_of
-from comity.protocol.deciding.column_classes import column_key, names_without
-from comity.protocol.deciding.editions import Edition, excess
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.column_classes import column_key, names_without
+from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, share
 from world import INSTITUTE, NORTH, START, World, policy_body
 

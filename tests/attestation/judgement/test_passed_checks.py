@@ -8,8 +8,8 @@ import pytest
 
 from asked import Asked
 from comity.protocol.bodies.execution import Item, ItemClass
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, released, share
 from world import BOARD, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 

@@ -10,18 +10,24 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement.recognition import accept_voucher
-from comity.attestation.machines.carrying import RENEW_S, SMALL_MAX
-from comity.attestation.machines.held_vouchers import standing_vouchers
-from comity.node.messages.terms import cause_form
+from comity.attestation.evaluation.recognition import accept_voucher
+from comity.attestation.state_machines.voucher_lookup import standing_vouchers
+from comity.attestation.state_machines.voucher_planning import RENEW_S, SMALL_MAX
+from comity.node.messages.coded_reasons import cause_form
 from comity.protocol.bodies.execution import Crossing, Item, ItemClass
 from comity.protocol.bodies.governance import Revocation
-from comity.protocol.deciding.editions import Edition, excess
-from comity.protocol.deciding.vouchers import Destination, RecognisedEpoch, ToVouch, origin_of, stand_in
+from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.decision_inputs.vouchers import (
+    Destination,
+    RecognisedEpoch,
+    ToVouch,
+    origin_of,
+    stand_in,
+)
 from comity.protocol.exchange.frames import RecordsFrame
 from comity.protocol.limits import VOUCHER_S
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from next_epochs import commits, successor
 from regions import CLASSES, VOUCHED_RULE, Border, above, answer_of, recognition_of
 from stories import crossing, permit_of, released, roots_of, share

@@ -6,10 +6,10 @@ import pytest
 from comity.attestation.policy.lint import lint
 from comity.node.coalition.policy_editions import require_known_rules
 from comity.protocol.bodies.execution import CodeReference, Item, ItemClass
-from comity.protocol.deciding.code_reviews import AUTHORED, REVIEWED
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, REVIEWED
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from conformance import OF_CODE
 from stories import released, share
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, policy_body

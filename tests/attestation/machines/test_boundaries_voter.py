@@ -7,14 +7,21 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.judgement.case import Fault
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote, StoreRecords, StoreVote, Voter
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.voter import (
+    AskArrived,
+    Decline,
+    SendVote,
+    StoreRecords,
+    StoreVote,
+    Voter,
+)
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, START_MARGIN_S
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from world import ENGINES, NORTH, SOUTH, START, World
 
 OTHER = sha256(b"another")
@@ -167,7 +174,7 @@ def test_an_intent_is_an_intent(door: Door) -> None:
 def test_a_fault_of_the_judgement_is_no_vote(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
     """Law 4: whoever cannot judge abstains, and abstention supports nothing."""
     fault = Fault("policy_fault", "policy_rule_error")
-    monkeypatch.setattr("comity.attestation.machines.voter.judge", lambda case: fault)
+    monkeypatch.setattr("comity.attestation.state_machines.voter.judge", lambda case: fault)
     assert door.answer(door.ask()) == "policy_fault"
 
 

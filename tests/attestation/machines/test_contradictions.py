@@ -12,15 +12,15 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.signing import sign_record
-from comity.attestation.machines.holdings import CONTRADICTIONS_MAX, Holdings
+from comity.attestation.state_machines.record_set import CONTRADICTIONS_MAX, Holdings
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.contradictions import accused_by, contradict, proof_of
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, VOTE_BYTES_MAX
-from comity.protocol.writing.encoding import decode_value, encode
-from comity.protocol.writing.envelope import SignedRecord, assemble, body_reference, decode_record
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.encoding import decode_value, encode
+from comity.protocol.serialization.envelope import SignedRecord, assemble, body_reference, decode_record
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord
 from stories import permit_of
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World
 

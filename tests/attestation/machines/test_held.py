@@ -7,9 +7,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import (
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.state_machines.requester import (
     RETURNS_MAX,
     AskAgain,
     Effect,
@@ -24,12 +23,13 @@ from comity.attestation.machines.requester import (
     TimePassed,
     WakeAt,
 )
-from comity.attestation.machines.tracked_intent import Standing, TrackedIntent
-from comity.attestation.machines.voter import Voter
+from comity.attestation.state_machines.tracked_intent import Standing, TrackedIntent
+from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
+from comity.attestation.state_machines.voter import Voter
 from comity.protocol.bodies.execution import Ask, Observation
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from world import BOARD, NORTH, SOUTH, START, World
 
 PAUSES = (10, 20, 40, 80, 160, 320, 600)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import (
+from comity.attestation.state_machines.requester import (
     IntentFiled,
     SendAsk,
     TimePassed,
     VoteArrived,
     VoterAbstained,
 )
-from comity.attestation.machines.voter import AskArrived, SendVote
+from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
+from comity.attestation.state_machines.voter import AskArrived, SendVote
 from comity.protocol.limits import START_MARGIN_S
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 

@@ -8,12 +8,17 @@ import pytest
 
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED
-from comity.attestation.machines import invalidation
-from comity.attestation.machines.invalidation import Soundness, VersionFindings, take_back, version_findings
+from comity.attestation.evaluation.adverse import ANCESTOR_FAILED
+from comity.attestation.state_machines import invalidation
+from comity.attestation.state_machines.invalidation import (
+    Soundness,
+    VersionFindings,
+    take_back,
+    version_findings,
+)
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import permit_of, released, roots_of, share
 from world import BOARD, COLUMNS, ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import requester
-from comity.attestation.machines import tracked_intent as machine
+from comity.attestation.state_machines import requester
+from comity.attestation.state_machines import tracked_intent as machine
 from comity.protocol.bodies.governance import ReferenceValues
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from waiting_intents import Waiting
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, SOUTH, START, YEAR
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.requester import NewsArrived, SendAsk
+from comity.attestation.state_machines.requester import NewsArrived, SendAsk
 from comity.protocol.limits import START_MARGIN_S
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from world import NORTH, START, World, key, policy_body, write_exact
 
 WITHOUT_APPROVALS = """

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.judgement.case import CompiledPolicy, Governance
-from comity.attestation.machines.stricter_policies import columns_withheld
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
 from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.stricter_policies import columns_withheld
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from stories import permit_of, released, share
 from world import COLUMNS, INSTITUTE, NORTH, RULES, World, digest_of, policy_body
 

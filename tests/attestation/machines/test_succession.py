@@ -12,14 +12,25 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.ballots import Ballots, BallotStatements, Choice, may_commit, may_prepare
-from comity.attestation.machines.next_epoch import BALLOT_S, DRAFTS_PER_MEMBER_MAX, EpochDrafts, proposal_of
+from comity.attestation.state_machines.ballots import (
+    Ballots,
+    BallotStatements,
+    Choice,
+    may_commit,
+    may_prepare,
+)
+from comity.attestation.state_machines.next_epoch import (
+    BALLOT_S,
+    DRAFTS_PER_MEMBER_MAX,
+    EpochDrafts,
+    proposal_of,
+)
 from comity.protocol.bodies.governance import Comment, Commit, Member, Prepare
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from next_epochs import commits, successor
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World, key
 

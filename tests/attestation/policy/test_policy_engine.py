@@ -44,7 +44,7 @@ from comity.protocol.bodies.outcome import (
     meet,
 )
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 from policy_worlds import (
     BASE,
     FORBIDS,

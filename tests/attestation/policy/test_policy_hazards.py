@@ -18,7 +18,7 @@ from comity.attestation.policy.nesting_guard import EngineError, on_deep_stack
 from comity.attestation.policy.rules import compile_rules, schema_text
 from comity.protocol.bodies.outcome import Mode, Outcome
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 from policy_worlds import BASE, REQUEST, outcome, with_context
 
 FORBID = '@id("f") @mode("refuse") @reason("r") forbid (principal, action, resource)'

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from comity.attestation.policy.classification_lint import classification_doubts
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Purpose
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 from world import NORTH, SOUTH, policy_body
 
 MEMBERS = (NORTH, SOUTH)

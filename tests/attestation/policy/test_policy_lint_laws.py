@@ -16,7 +16,7 @@ from comity.attestation.policy.satisfiability import Premises, constant, possibl
 from comity.attestation.policy.text_positions import ExpressionTokens, parts
 from comity.attestation.policy.vocabulary import glob, meets
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 from policy_worlds import BASE, FORBIDS, PERMITS, any_request, numbered
 
 pytestmark = pytest.mark.slow

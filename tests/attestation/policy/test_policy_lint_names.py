@@ -13,7 +13,7 @@ from comity.attestation.policy.rules import compile_rules
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Epoch, Policy, Purpose
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from policy_worlds import BASE
 from world import NORTH, RULES, World, policy_body, taxonomy_body

@@ -9,7 +9,7 @@ from comity.attestation.policy.count_lint import looks_like_count, obligations_o
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.coalition.policy_editions import require_known_rules
 from comity.protocol.bodies.governance import AssetRule, AuthorityClass, ColumnClass
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from world import policy_body, taxonomy_body
 

@@ -6,7 +6,7 @@ import msgspec
 
 from comity.attestation.policy.releases import Releasable, releasable
 from comity.protocol.bodies.governance import Release
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from world import INSTITUTE, NORTH, SOUTH, policy_body
 
 

@@ -9,21 +9,21 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.attestation.judgement.lineage import state_after
-from comity.attestation.judgement.tally import (
+from comity.attestation.evaluation.lineage import state_after
+from comity.attestation.evaluation.tally import (
     PermittedByQuorum,
     RefusedByQuorum,
     Undecided,
     permit_problem,
     tally,
 )
-from comity.attestation.machines.supporting_records import certificate_of
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.supporting_records import certificate_of
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Ask, Item, ItemClass, Permit, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode, full_extent, supports
-from comity.protocol.deciding.governance_state import GovernanceState
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, released
 from world import (
     BOARD,

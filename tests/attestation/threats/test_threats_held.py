@@ -17,8 +17,8 @@ from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Mode
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore

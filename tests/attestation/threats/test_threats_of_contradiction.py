@@ -11,7 +11,7 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement.tally import (
+from comity.attestation.evaluation.tally import (
     PermittedByQuorum,
     Undecided,
     could_be_more,
@@ -19,14 +19,14 @@ from comity.attestation.judgement.tally import (
     permit_problem,
     tally,
 )
-from comity.attestation.machines.records_for_ask import VOTES_WAIT_S
-from comity.attestation.machines.requester import IntentFiled, SendAsk, TimePassed, VoteArrived
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.requester import IntentFiled, SendAsk, TimePassed, VoteArrived
+from comity.attestation.state_machines.vote_request_records import VOTES_WAIT_S
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.contradictions import proof_of
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.outcome import Mode
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from next_epochs import successor
 from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World

@@ -10,18 +10,18 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement.lineage import Certificates, read_input
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.requester import IntentFiled, SendAsk
-from comity.attestation.machines.voter import AskArrived, Decline
+from comity.attestation.evaluation.lineage import Certificates, read_input
+from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
+from comity.attestation.state_machines.requester import IntentFiled, SendAsk
+from comity.attestation.state_machines.voter import AskArrived, Decline
 from comity.protocol.bodies.execution import Item, ItemClass, ScopeEpoch
 from comity.protocol.bodies.governance import Member
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import ASK_AHEAD_S, LEASE_S, SIGNING_S_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.toml_values import date_of
 from next_epochs import successor
 from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINE, INSTITUTE, NORTH, SOUTH, START, Organization, World, key

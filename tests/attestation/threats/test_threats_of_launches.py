@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from comity.attestation.authority.verification import verify
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.machines.ticket_runs import RUNS_PER_TICKET_MAX, Launches
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX, Launches
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import roots_of
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, World
 

@@ -12,15 +12,15 @@ from altered import bodied
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import Report, case_of, verify_bundle
-from comity.attestation.judgement.tally import Undecided, permit_problem, tally
+from comity.attestation.evaluation.tally import Undecided, permit_problem, tally
 from comity.protocol.bodies.execution import Ask, Permit, Refusal, Vote
 from comity.protocol.bodies.outcome import Obligation, union
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.limits import BODY_BYTES_MAX, TERMS_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import decode, encode
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import decode, encode
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import COLUMNS, permit_of, released, roots_of, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, World, policy_body
 

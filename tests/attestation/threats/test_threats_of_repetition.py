@@ -10,11 +10,11 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.machines.voter import AskArrived, Decline, SendVote
+from comity.attestation.state_machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.bodies.execution import Observation, Transition
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, ADVERSE_PER_VOTE_MAX, RELIED_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import permit_of, roots_of, share
 from world import ENGINES, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, Organization, World, policy_body
 

@@ -17,21 +17,21 @@ from comity.attestation.authority.waiting_records import (
 )
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.judgement import judge as judgement_module
-from comity.attestation.judgement import tally as tally_module
-from comity.attestation.judgement.lineage import read_input
-from comity.attestation.judgement.tally import PermittedByQuorum, tally
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester import AskAgain, NewsArrived
-from comity.attestation.machines.voter import AskArrived, SendVote
+from comity.attestation.evaluation import evaluator as judgement_module
+from comity.attestation.evaluation import tally as tally_module
+from comity.attestation.evaluation.lineage import read_input
+from comity.attestation.evaluation.tally import PermittedByQuorum, tally
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.requester import AskAgain, NewsArrived
+from comity.attestation.state_machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.execution import Ask, Item, ItemClass, Observation, ScopeEpoch
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.bodies.outcome import Cause, Mode, Obligation
-from comity.protocol.deciding.editions import BOUNDS
+from comity.protocol.decision_inputs.editions import BOUNDS
 from comity.protocol.errors import VerificationError
 from comity.protocol.limits import CLASSES_MAX, RELIED_MAX
-from comity.protocol.writing.envelope import SignedRecord, assemble
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord, assemble
+from comity.protocol.serialization.identifiers import sha256
 from stories import permit_of, roots_of
 from world import BOARD, COLUMNS, ENGINES, FOUR, NORTH, SOUTH, START, World
 
@@ -98,7 +98,7 @@ def test_as_many_outputs_as_an_intent_may_have_are_judged(columns: tuple[str, ..
 def test_what_no_vote_has_room_for_is_refused_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     """Silence would be `no_quorum` for a week. Whoever judges again arrives at the same vote."""
     bounds = {edition: dataclasses.replace(each, vote_bytes=2_000) for edition, each in BOUNDS.items()}
-    monkeypatch.setattr("comity.attestation.machines.voter.BOUNDS", bounds)
+    monkeypatch.setattr("comity.attestation.state_machines.voter.BOUNDS", bounds)
     world = World()
     north = world[NORTH]
     tracked = world.decide(

@@ -9,15 +9,21 @@ import msgspec
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.requester import NEWS_GAP_S, IntentFiled, NewsArrived, SendAsk, VoteArrived
-from comity.attestation.machines.voter import AskArrived, SendVote
+from comity.attestation.state_machines.requester import (
+    NEWS_GAP_S,
+    IntentFiled,
+    NewsArrived,
+    SendAsk,
+    VoteArrived,
+)
+from comity.attestation.state_machines.voter import AskArrived, SendVote
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.governance import ReferenceValues
 from comity.protocol.bodies.outcome import Cause, Extent, Mode, Obligation
 from comity.protocol.limits import LEASE_S
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from world import BOARD, COLUMNS, INSTITUTE, NORTH, SOUTH, START, World
 
 Lie = Callable[[Vote], Vote]

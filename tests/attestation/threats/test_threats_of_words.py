@@ -10,15 +10,15 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.bundles import offline as offline_module
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
-from comity.attestation.machines import holdings as holdings_module
-from comity.attestation.machines.cases import adverse_to
 from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines import record_set as holdings_module
+from comity.attestation.state_machines.evaluation_context import adverse_to
 from comity.protocol.bodies.execution import Item, ItemClass, Observation, Verification
 from comity.protocol.bodies.governance import Consent, OwnerPolicy
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, OWNER_RULES_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from stories import permit_of, released, roots_of, share
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, policy_body
 

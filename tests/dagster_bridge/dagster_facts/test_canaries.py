@@ -16,10 +16,10 @@ from dagster._core.run_coordinator.queued_run_coordinator import QueuedRunCoordi
 from dagster._core.storage.dagster_run import NOT_FINISHED_STATUSES
 from dagster._core.storage.upath_io_manager import UPathIOManager
 
-from comity.dagster_bridge.dagster_facts import instance
-from comity.dagster_bridge.dagster_facts import internals as dagster_internals
-from comity.dagster_bridge.dagster_facts.internals import current_step, pickling_manager
-from comity.dagster_bridge.dagster_facts.version_check import check_dagster, importing
+from comity.dagster_bridge.introspection import instance
+from comity.dagster_bridge.introspection import internals as dagster_internals
+from comity.dagster_bridge.introspection.internals import current_step, pickling_manager
+from comity.dagster_bridge.introspection.version_check import check_dagster, importing
 from comity.node.client.local_node import DEV_VARIABLE
 from comity.protocol.errors import ConfigError
 

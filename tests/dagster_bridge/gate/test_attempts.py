@@ -14,7 +14,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.dagster_facts.step_facts import resumed_runs
+from comity.dagster_bridge.introspection.step_facts import resumed_runs
 from dagster_runs import materialized
 from houses import RunningHouse
 

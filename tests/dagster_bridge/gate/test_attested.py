@@ -18,18 +18,18 @@ import pytest
 
 import made_evidence
 from comity.attestation.bundles.engine_ids import engine_id
-from comity.attestation.judgement import evidence as appraisal
+from comity.attestation.evaluation import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import challenge_requests
 from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm, StartForm
-from comity.node.client.evidence_forms import Challenged, ChallengesForm
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
-from comity.node.facts import evidence
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.body_decoding import decode_body
-from comity.steps.course import asking
+from comity.node.client.evidence_schemas import Challenged, ChallengesForm
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm, StandingsForm
+from comity.node.derived_state import evidence
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.steps.lifecycle import permit_requests
 from comity.steps.node_access import attesting_client
-from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.retrying_client import PatientClient
 from command_line import comity
 from dagster_runs import failure
 from houses import DEADLINE_S
@@ -69,7 +69,7 @@ _NAMES = itertools.count()
 @pytest.fixture
 def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
     # A deferred step is known to be so after this wait.
-    monkeypatch.setattr(asking, "FIRST_WAIT_S", 0.5)
+    monkeypatch.setattr(permit_requests, "FIRST_WAIT_S", 0.5)
     monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
     with studies() as running:
         yield running
@@ -252,7 +252,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
 def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 6)
-    monkeypatch.setattr(asking, "WAIT_SLICE_S", 0.3)
+    monkeypatch.setattr(permit_requests, "WAIT_SLICE_S", 0.3)
     for module in (evidence, challenge_requests):
         monkeypatch.setattr(module, "RENEW_S", 3)
     approve, results = officer(institute, "study"), []
@@ -307,7 +307,7 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
 
 def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
     north, _ = study(here)
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda _: engine_id(Edition.THIRD))
+    monkeypatch.setattr("comity.node.coalition.epoch_signing.engine_id", lambda _: engine_id(Edition.THIRD))
     here.found("home", [north], policy({"*/**": "internal"}))
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)

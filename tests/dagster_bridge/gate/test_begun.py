@@ -15,7 +15,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.client import PermittedOutput, StartAnswer, StartForm, StepAnswer, StepForm, TermForm
-from comity.steps.course import course
+from comity.steps.lifecycle import step_lifecycle
 from dagster_runs import failure, materialize, materialized
 from fake_node import Decide, FakeNode, Refusal, execute, refused, restricted
 
@@ -87,7 +87,7 @@ def test_what_takes_longer_than_its_permit_lives_is_written_under_its_start(
 ) -> None:
     """From the function on nothing is asked for, and nothing could be begun."""
     hours = itertools.count(0.0, 3_600.0)
-    monkeypatch.setattr(course, "time", SimpleNamespace(monotonic=lambda: next(hours)))
+    monkeypatch.setattr(step_lifecycle, "time", SimpleNamespace(monotonic=lambda: next(hours)))
     node.decisions = {"released": [execute, restricted(["nothing"])]}
     node.starts = [lambda form: StartAnswer("ab" * 32, 3), denied("permit_expired")]
     assert materialize(node, work.asset(), resources=work.resources).success

@@ -20,7 +20,7 @@ import pytest
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate import dbt_models
-from comity.node.home.data_keys import derived_key
+from comity.node.node_dir.data_keys import derived_key
 from dagster_runs import materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from patient_values import BEFORE, after, texts, values_policy

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.forms import TermForm
+from comity.node.client.step_schemas import TermForm
 from dagster_runs import failure, materialize, materialized, stripped
 from fake_node import FakeNode, execute, restricted
 

@@ -17,7 +17,7 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.node.client.forms import StartForm
+from comity.node.client.step_schemas import StartForm
 from dagster_runs import Runnable, failure, materialized, stripped
 from fake_node import MEMBER, FakeNode, execute, refused, restricted, ungoverned
 

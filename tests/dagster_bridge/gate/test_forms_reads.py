@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.forms import InputForm, StepAnswer, StepForm
+from comity.node.client.step_schemas import InputForm, StepAnswer, StepForm
 from dagster_runs import Runnable, failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, refused, ungoverned
 

@@ -19,9 +19,9 @@ from dagster_polars import PolarsDeltaIOManager
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager, adoption, govern
-from comity.dagster_bridge.dagster_facts import lake_managers
+from comity.dagster_bridge.introspection import lake_managers
 from comity.node.client import NodeClient, NodeUnreachableError
-from comity.steps.course.errors import APPENDED
+from comity.steps.lifecycle.errors import APPENDED
 from dagster_runs import failure, materialized
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits
 from warehouse_clinic import CODE, materialize, step

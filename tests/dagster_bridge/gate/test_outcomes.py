@@ -14,12 +14,12 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.dagster_facts.internals import place_gate
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.node.client.forms import RefusalForm, StepAnswer, StepForm, TermForm
+from comity.dagster_bridge.introspection.internals import place_gate
+from comity.node.client.step_schemas import RefusalForm, StepAnswer, StepForm, TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.course.asking import not_permitted
 from comity.steps.evidence.measurement import measure_code
+from comity.steps.lifecycle.permit_requests import not_permitted
 from dagster_runs import failure, materialized
 from fake_node import FakeNode, Refusal, deferred, execute, fake_home, intent_of, refused, restricted
 

@@ -18,7 +18,7 @@ from dagster._core.definitions.job_base import InMemoryJob
 from dagster._core.execution.api import execute_run
 
 import comity
-from comity.steps.course.errors import StepRefused
+from comity.steps.lifecycle.errors import StepRefused
 from dagster_queue import queue
 from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
 from released_pipeline import environment

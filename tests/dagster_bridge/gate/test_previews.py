@@ -18,7 +18,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import StepAnswer
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.launch_tickets import authority
-from comity.steps.node_access.preview_choice import preview_of
+from comity.steps.node_access.preview_selection import preview_of
 from dagster_runs import failure
 from fake_node import FakeNode, execute
 

@@ -20,10 +20,10 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.steps.course import versions
-from comity.steps.permits.restriction import RestrictedTable
-from comity.steps.project_stores import kept_content
-from comity.steps.project_stores.kept_content import declared_content, leads_elsewhere
+from comity.steps.enforcement.restriction import RestrictedTable
+from comity.steps.lifecycle import versions
+from comity.steps.project_stores import stored_content
+from comity.steps.project_stores.stored_content import declared_content, leads_elsewhere
 from dagster_runs import failure, materialize, materialized, run_beside
 from fake_node import FakeNode, execute, restricted, ungoverned
 from houses import RunningHouse
@@ -435,7 +435,7 @@ def test_a_place_that_is_named_by_text_has_the_content_of_its_file(tmp_path: Pat
 
 
 def test_the_search_of_a_value_with_very_many_parts_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kept_content, "_PARTS_MAX", 10, raising=False)
+    monkeypatch.setattr(stored_content, "_PARTS_MAX", 10, raising=False)
     way = Path("lake.parquet")
     assert leads_elsewhere([way, *([number] for number in range(5))])
     assert not leads_elsewhere([way, *([number] for number in range(10))])

@@ -12,8 +12,8 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.dagster_facts.internals import place_gate
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
+from comity.dagster_bridge.introspection.internals import place_gate
 from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure
 from exec_runs import Bench, Done, vouch

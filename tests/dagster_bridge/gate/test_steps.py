@@ -9,7 +9,7 @@ import pytest
 
 import dagster_runs
 from comity.dagster_bridge import govern
-from comity.node.client.forms import InputForm, StartForm
+from comity.node.client.step_schemas import InputForm, StartForm
 from comity.protocol.errors import ConfigError
 from dagster_runs import failure, materialized
 from fake_node import FakeNode, execute, refused

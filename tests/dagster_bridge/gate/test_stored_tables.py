@@ -17,9 +17,9 @@ from upath import UPath
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import PermitValues
-from comity.steps.permits import restriction
-from comity.steps.permits.original_types import arranged
+from comity.node.client.permit_values import PermitValues
+from comity.steps.enforcement import restriction
+from comity.steps.enforcement.original_types import arranged
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted

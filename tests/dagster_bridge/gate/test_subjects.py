@@ -32,13 +32,13 @@ from comity.node.client import (
 )
 from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.client.problems import Refused
-from comity.node.client.subject_forms import IndexPartForm
-from comity.node.home.home import Home
-from comity.node.home.subject_indexes import keep_part
+from comity.node.client.subject_index_schemas import IndexPartForm
+from comity.node.data_subjects import subject_client
+from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_index import Subjects, subject_text
 from comity.node.maintenance.backup import unpack_backup, write_backup
-from comity.node.subjects import subject_client
-from comity.node.subjects.subject_client import send_index
-from comity.node.subjects.subject_index import Subjects, subject_text
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.subject_indexes import keep_part
 from comity.node.views import indexed_versions
 from command_line import comity
 from dagster_runs import failure, stripped

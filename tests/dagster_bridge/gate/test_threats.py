@@ -18,8 +18,15 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.forms import ActuationForm, PermittedOutput, ReadForm, StepAnswer, StepForm, TermForm
-from comity.steps.permits import restriction
+from comity.node.client.step_schemas import (
+    ActuationForm,
+    PermittedOutput,
+    ReadForm,
+    StepAnswer,
+    StepForm,
+    TermForm,
+)
+from comity.steps.enforcement import restriction
 from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized

@@ -12,8 +12,8 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.dagster_facts.returned_values import Origin
-from comity.steps.tables.seen_tables import columns_in
+from comity.dagster_bridge.introspection.return_types import Origin
+from comity.steps.tables.table_inspection import columns_in
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted
 

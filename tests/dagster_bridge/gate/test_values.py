@@ -24,10 +24,10 @@ from audited import CONTEXT
 from audited import run as command
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
 from comity.node.client import OutputForm
-from comity.node.client.value_forms import key_id
-from comity.node.home.data_keys import derived_key, shared_key
-from comity.node.home.home import Home
+from comity.node.client.permit_values import key_id
 from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity.node.node_dir.data_keys import derived_key, shared_key
+from comity.node.node_dir.node_directory import Home
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from dagster_runs import failure

@@ -20,9 +20,9 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 from comity.dagster_bridge.gate import gate
 from comity.node.client import NodeClient, WorkerAccess, worker_access
 from comity.node.client.connections import WORKER_VARIABLES
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.worker_certificates import trusted_by_workers
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_certificates import trusted_by_workers
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access import governed_assets

@@ -13,8 +13,8 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.node.client.forms import ActuationAnswer, ActuationForm
-from comity.steps.storage import port
+from comity.node.client.step_schemas import ActuationAnswer, ActuationForm
+from comity.steps.storage import interfaces
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import versions as duckdb_versions
 from dagster_runs import failure, materialize
@@ -176,7 +176,7 @@ def test_code_is_measured_once_before_and_once_after_it_has_run(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
     node.otherwise, measured = execute, []
-    monkeypatch.setattr(port, "TOGETHER_MAX", len(DAYS) // 3)
+    monkeypatch.setattr(interfaces, "TOGETHER_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_same_code", lambda step: measured.append(step.name))
 
     @dg.asset(

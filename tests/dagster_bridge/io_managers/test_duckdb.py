@@ -19,7 +19,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
 from comity.node.client import TermForm
-from comity.steps.storage.port import FileError, Slot
+from comity.steps.storage.interfaces import FileError, Slot
 from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
@@ -244,7 +244,7 @@ found = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *more: None if name == "duckdb" else found(name, *more)
 import comity.dagster_bridge as bridge
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity.protocol.errors import ConfigError
 from pathlib import Path
 bridge.GovernedDuckDBIOManager(database=sys.argv[1])

@@ -14,13 +14,13 @@ import pytest
 import trio
 
 from api_calls import approver, equip, submit_record
-from comity.attestation.machines.releasing import agreement, version_agreement
+from comity.attestation.state_machines.releases import agreement, version_agreement
 from comity.dagster_bridge import GovernedFilesIOManager, StepRefused, govern
 from comity.node.client import NodeClient, ReleaseForm, TermForm, VerificationForm
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
-from comity.node.signing.hand import now
+from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from houses import RunningHouse, found, hand_of, inhabited
 from waiting import Wait

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, ReadRefused, govern
-from comity.node.client.forms import (
+from comity.node.client.step_schemas import (
     ReadForm,
     StartAnswer,
     StartForm,

@@ -14,11 +14,11 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.client.forms import PublishedForm
-from comity.node.client.governance_forms import ReleaseAnswer, ReleaseForm
+from comity.node.client.governance_schemas import ReleaseAnswer, ReleaseForm
+from comity.node.client.step_schemas import PublishedForm
 from comity.node.clock import SystemClock
-from comity.node.home.home import Home
 from comity.node.maintenance.doctor import examine
+from comity.node.node_dir.node_directory import Home
 from dagster_runs import materialize, materialized, run_beside
 from fake_node import FakeNode, Refusal, execute
 from world import COLUMNS, NORTH

@@ -21,7 +21,7 @@ from comity.node.client import TermForm
 from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, sidecar_of
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import frame
 from fake_node import FakeNode, Refusal, restricted, ungoverned
@@ -212,9 +212,9 @@ from types import SimpleNamespace
 import pandas as pd
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.course.versions import NewVersion, commit, read_back, release, stage
-from comity.steps.course.starts import BegunOutput
-from comity.steps.storage.port import Slot
+from comity.steps.lifecycle.versions import NewVersion, commit, read_back, release, stage
+from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.storage.interfaces import Slot
 from comity.steps.tables.arrow import arrow_table
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
 

@@ -17,7 +17,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
 from comity.node.client import TermForm
-from comity.steps.permits.restriction import _restricted_whole
+from comity.steps.enforcement.restriction import _restricted_whole
 from comity.steps.storage.disk import large_files
 from comity.steps.tables import batches
 from comity.steps.tables.arrow import table_bytes

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern, pooled_asset
-from comity.dagster_bridge.dagster_facts.internals import function_of
+from comity.dagster_bridge.introspection.internals import function_of
 from comity.node.launching.ticket_tags import TICKET_TAG
 from comity.protocol.errors import ConfigError
 from fake_node import execute

@@ -12,17 +12,17 @@ import pytest
 
 from api_calls import solo, step, submit, submit_record
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.dagster_facts.asset_facts import outputs_made
-from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGatesError, announce, gate_facts
-from comity.dagster_bridge.dagster_facts.reversibility import NO_STORES, stores_of
 from comity.dagster_bridge.gate.govern import warn_of_misspelled
+from comity.dagster_bridge.introspection.asset_facts import outputs_made
+from comity.dagster_bridge.introspection.gate_facts import GateFacts, SeveralGatesError, announce, gate_facts
+from comity.dagster_bridge.introspection.reversibility import NO_STORES, stores_of
 from comity.node.client import ContextForm, OutputForm
 from comity.node.coalition.policy_templates import RULES_TEMPLATE
-from comity.node.home.keystore import create_key
-from comity.node.signing.asking import approval
+from comity.node.node_dir.keystore import create_key
+from comity.node.signing.approvals_and_tickets import approval
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 from dagster_runs import failure, materialized, run_beside
 from fake_node import FakeNode, execute, fake_home
 from houses import RunningHouse, hand_of

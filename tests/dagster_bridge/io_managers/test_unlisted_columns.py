@@ -9,7 +9,7 @@ import dagster as dg
 import pandas as pd
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.node.client.forms import StepAnswer, StepForm
+from comity.node.client.step_schemas import StepAnswer, StepForm
 from dagster_runs import materialize
 from fake_node import FakeNode, execute
 

@@ -28,7 +28,7 @@ from comity.steps.storage.exchange.location import FolderExchange, in_turn
 from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.port import FileError, Slot, Storage
+from comity.steps.storage.interfaces import FileError, Slot, Storage
 from dagster_runs import materialize
 from duckdb_tables import returning
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted

@@ -14,7 +14,7 @@ import trio
 from api_calls import solo
 from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN
 from comity.node.client import ActuationForm, StartForm
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from dagster_queue import Queue, queue
 from houses import DEADLINE_S, RunningHouse

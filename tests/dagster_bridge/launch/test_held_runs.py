@@ -12,7 +12,7 @@ import pytest
 
 from comity.dagster_bridge.launch.coordinator import ASK_AGAIN_S_MIN, COMPARE_EVERY_S
 from comity.node.client import StepAnswer, StepForm, TermForm
-from comity.node.client.forms import SlotForm
+from comity.node.client.step_schemas import SlotForm
 from dagster_queue import Queue
 from fake_node import MEMBER, FakeNode, deferred, execute, fake_home, refused
 from launching import launching

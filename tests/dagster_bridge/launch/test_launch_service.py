@@ -16,10 +16,10 @@ import pytest
 import trio
 
 from api_calls import equip, submit_record
-from comity.node.home.keystore import companion, create_key
 from comity.node.launching.dagster_webserver import TICKET_TAG
 from comity.node.launching.ticket_tags import ticket_in
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.node_dir.keystore import companion, create_key
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
 from comity_process import PIPE, ComityProcess
@@ -199,8 +199,8 @@ async def launched_by_agent(house: RunningHouse, dagster: Service, *more: str) -
 
 
 async def approve(house: RunningHouse, intent: str) -> None:
-    from comity.node.signing.asking import approval
-    from comity.protocol.writing.envelope import decode_record
+    from comity.node.signing.approvals_and_tickets import approval
+    from comity.protocol.serialization.envelope import decode_record
 
     wish = CredentialOptions(
         "operator/dpo", "person", ("data-protection-officer",), actions=("approve",), assets=("**",)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from comity.dagster_bridge.dagster_facts.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
+from comity.dagster_bridge.introspection.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
 from comity.dagster_bridge.launch.launcher import LAUNCH_S_MAX
 from comity.node.client import StepAnswer, StepForm, TermForm, WayTried, continuation_of
 from dagster_queue import Queue
@@ -357,7 +357,7 @@ def test_a_launch_that_took_so_long_that_another_one_began_does_nothing(made: Qu
 def test_what_is_too_large_for_one_intent_ends_with_a_reason(
     made: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from comity.dagster_bridge.dagster_facts import asset_facts
+    from comity.dagster_bridge.introspection import asset_facts
 
     monkeypatch.setattr(asset_facts, "ITEMS_MAX", 3)
     run = submitted(made, "days", partition="mon", last="thu")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dagster as dg
 import pytest
 
-from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, PlannedStep
+from comity.dagster_bridge.introspection.launch_facts import LaunchFacts, PlannedStep
 from comity.dagster_bridge.launch.narrowing import parts_of
 from comity.dagster_bridge.launch.run_tags_and_log import TAG_BYTES_MAX, runs_named
 from comity.node.client import continuation_of

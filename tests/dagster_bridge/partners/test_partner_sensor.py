@@ -17,7 +17,7 @@ from dagster_shared.serdes import serialize_value
 from comity.dagster_bridge import partner_sensor
 from comity.dagster_bridge.partners.sensor import REQUESTS_MAX, _cursor, _met, _request
 from comity.node.client import NodeClient
-from comity.node.client.forms import GovernanceForm, PartnerAsset
+from comity.node.client.step_schemas import GovernanceForm, PartnerAsset
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from fake_node import FakeNode

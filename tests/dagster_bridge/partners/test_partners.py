@@ -12,7 +12,7 @@ import pytest
 import dagster_runs
 from comity.dagster_bridge import Requester, TicketFacts, govern, partner_assets
 from comity.node.client import NodeClient, NodeNotRunningError
-from comity.node.client.forms import GovernanceForm, PartnerAsset, ReadForm, TermForm
+from comity.node.client.step_schemas import GovernanceForm, PartnerAsset, ReadForm, TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from comity.steps.storage.exchange.bucket import BucketExchange

@@ -14,11 +14,11 @@ import trio
 
 from api_calls import equip, released
 from comity.dagster_bridge import govern, partner_sensor
-from comity.node.home.wildcard_copies import Note
+from comity.node.node_dir.wildcard_copies import Note
 from comity.protocol.bodies.execution import Actuation
 from comity.protocol.exchange.sidecar import decode_sidecar
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import decode_record
 from dagster_runs import materialized, run_beside
 from houses import found, inhabited
 from s3_server import SECRET, bucket, s3_server

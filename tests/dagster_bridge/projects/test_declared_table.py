@@ -70,7 +70,7 @@ def project(tmp_path_factory):
         patch.setenv("WAREHOUSE_FILE", str(folder / "w.duckdb"))
         patch.setattr(sys, "path", list(sys.path))
         patch.chdir(folder)
-        (file := folder / "in_engine.py").write_text(PROJECT.format(home=node.home))
+        (file := folder / "engine_location.py").write_text(PROJECT.format(home=node.home))
         copies = (
             f'create table s."{each}" as from s.patients' for each in ("pseudonyms", "groups", "all", "stays")
         )

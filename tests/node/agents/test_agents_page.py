@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from comity.node.client import NodeClient, RoleForbiddenError, worker_access
-from comity.node.client.agent_forms import TOOLS
+from comity.node.client.agent_schemas import TOOLS
 from example_project import definitions
 from houses import short_folder
 from machine_tools import cannot, tool

@@ -20,10 +20,10 @@ from comity.node.agents import tables as catalogue
 from comity.node.agents.call_queue import BURST_S, SHARE, Calls
 from comity.node.client import ActuationForm, OutputForm, StartForm
 from comity.node.client.agent_client import Cancel
-from comity.node.home.home import Home
-from comity.node.subjects.subject_client import send_index
-from comity.node.subjects.subject_index import Subjects
-from comity.protocol.writing.identifiers import sha256
+from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_index import Subjects
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.serialization.identifiers import sha256
 from comity.steps.agent_queries.project_loading import Project
 from houses import environment
 from studies import Member, eventually, policy, studies

@@ -11,8 +11,8 @@ import pytest
 
 from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
 from comity.node.client import NodeError
-from comity.protocol.deciding.extracts import Statement
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.decision_inputs.extracts import Statement
+from comity.protocol.serialization.toml_values import date_of
 from studies import Member, Studies, eventually, policy, studies
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.xdist_group("agent-owner")]

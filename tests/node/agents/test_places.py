@@ -12,8 +12,8 @@ from playwright.sync_api import Page
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, agent, configure, officer, put, serving
 from browser import browsers
-from comity.node.home.data_keys import derived_key
-from comity.node.home.home import Home
+from comity.node.node_dir.data_keys import derived_key
+from comity.node.node_dir.node_directory import Home
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
 from houses import environment

@@ -13,17 +13,17 @@ import pytest
 
 from agents import Holder, agent, serving
 from comity.node.client import NodeError, OutputForm
-from comity.node.home.data_keys import derived_key, shared_key, shared_place
-from comity.node.home.home import Home
-from comity.node.subjects.subject_client import permit_values
-from comity.steps.course.course import Course
-from comity.steps.course.errors import StepError
-from comity.steps.course.staged_output import StagedOutput
-from comity.steps.course.starts import begin_work
-from comity.steps.node_access.patient_client import PatientClient
+from comity.node.data_subjects.subject_client import permit_values
+from comity.node.node_dir.data_keys import derived_key, shared_key, shared_place
+from comity.node.node_dir.node_directory import Home
+from comity.steps.lifecycle.errors import StepError
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.starts import begin_work
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.node_access.retrying_client import PatientClient
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity.steps.tables.formats import UnwritableError
 from patient_values import pseudonym
 from studies import Member, policy, studies
@@ -333,5 +333,5 @@ def test_a_long_lineage_does_not_hide_an_agents_values_after_a_restart(clinic, a
     made(clinic, "history", rows, "hidden/guesses")
     for _ in range(201):
         made(clinic, "history", rows, "history")
-    monkeypatch.setattr("comity.node.intents.work.masking_lineage._KEPT", {})
+    monkeypatch.setattr("comity.node.intents.execution.masking_lineage._KEPT", {})
     assert "an agent chose values in" in error(asking, "FROM history")

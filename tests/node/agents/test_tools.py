@@ -16,7 +16,7 @@ from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, o
 from comity.node.agents import tables as catalogue
 from comity.node.client import NodeError, OutputForm
 from comity.node.client.agent_client import AgentClient
-from comity.node.client.agent_forms import AgentForm
+from comity.node.client.agent_schemas import AgentForm
 from command_line import comity
 from studies import Member, Studies, studies
 

@@ -41,15 +41,15 @@ from comity.node.client import (
     VerificationForm,
     WithdrawalForm,
 )
-from comity.node.client.forms import FailureForm
-from comity.node.client.governance_forms import (
+from comity.node.client.governance_schemas import (
     DecisionTrialForm,
     DeclineForm,
     DraftForm,
     ProposalForm,
     StepTrialForm,
 )
-from comity.node.home.home import Home
+from comity.node.client.step_schemas import FailureForm
+from comity.node.node_dir.node_directory import Home
 from comity.node.telemetry.log_lines import configure_log
 from houses import RunningHouse
 

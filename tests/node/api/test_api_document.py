@@ -30,9 +30,9 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from api_calls import equip, make, step, submit
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import ROLES
-from comity.node.home.keystore import create_key, load_public
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.keystore import create_key, load_public
+from comity.node.node_dir.node_directory import ROLES
 from houses import RunningHouse, found, inhabited
 from unix_session import unix_session
 from world import NORTH

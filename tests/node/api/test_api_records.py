@@ -17,10 +17,10 @@ from comity.node.client import (
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.fault_tolerance import tolerance
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.home.keystore import companion, create_key
+from comity.node.node_dir.keystore import companion, create_key
+from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.hand import now
-from comity.node.signing.publications import owner_policy_record
+from comity.node.signing.owner_records import owner_policy_record
 from comity.protocol.bodies.execution import Observation
 from houses import RunningHouse, card_of, found, hand_of, inhabited, join, make_member, sign, street
 from world import NORTH, SOUTH, policy_body

@@ -20,11 +20,11 @@ from comity.node.client import (
     ReadForm,
     StartForm,
 )
-from comity.node.home.keystore import companion, create_key
+from comity.node.node_dir.keystore import companion, create_key
+from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential, sign_revocation
-from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, without_gossip
 from world import COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH
 

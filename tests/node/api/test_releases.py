@@ -12,11 +12,11 @@ import pytest
 import trio
 
 from api_calls import approver, equip, make, solo, step, submit, submit_record
-from comity.attestation.machines.releasing import agreement
+from comity.attestation.state_machines.releases import agreement
 from comity.node.client import FormInvalidError, NodeClient, NotFoundError, ReleaseAnswer, ReleaseForm
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.epoch_view import governance_of
-from comity.node.signing.hand import now
+from comity.node.signing.context import now
 from comity.protocol.bodies.governance import Release
 from comity.protocol.exchange.sidecar import decode_sidecar
 from command_line import comity

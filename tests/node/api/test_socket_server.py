@@ -18,7 +18,7 @@ import trio.testing
 from comity.node.api import http_server
 from comity.node.api.access import Message, Receive, Scope, Send
 from comity.node.api.http_server import ANSWER_S, KEEP_ALIVE_S, PIECE_BYTES, open_socket, serve
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 
 MOST = 8
 LONG = 2**22

@@ -15,8 +15,8 @@ from comity.node.api.step_requests import (
     fetch_heads,
     prepare,
 )
-from comity.node.client.forms import InputForm, OutputForm, StepForm
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock
 from world import INSTITUTE, NORTH, SOUTH, World

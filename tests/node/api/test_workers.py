@@ -38,17 +38,17 @@ from comity.node.client import (
     WorkerAccess,
     worker_access,
 )
-from comity.node.client.column_forms import ContactColumns
-from comity.node.client.export_forms import ReturnedColumns
-from comity.node.client.forms import FailureForm, InputRead, RefusalForm
-from comity.node.client.governance_forms import DeletionForm, ReleaseForm
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
-from comity.node.home.worker_certificates import server_files, trusted_by_workers
-from comity.node.subjects.subject_client import permit_values
+from comity.node.client.column_schemas import ContactColumns
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
+from comity.node.client.step_schemas import FailureForm, InputRead, RefusalForm
+from comity.node.data_subjects.subject_client import permit_values
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_certificates import server_files, trusted_by_workers
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import sha256
-from comity.steps.node_access.patient_client import PatientClient
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.node_access.retrying_client import PatientClient
 from command_line import comity
 from cutting_proxy import Cut, CuttingProxy
 from older_stores import sql
@@ -247,7 +247,7 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
 async def test_a_request_whose_answer_is_lost_is_answered_again_and_recorded_once(
     place: Path, cut: Cut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.steps.node_access.patient_client.PAUSE_S", 0.02)
+    monkeypatch.setattr("comity.steps.node_access.retrying_client.PAUSE_S", 0.02)
     async with serving(place) as served:
         proxy = CuttingProxy(await served.issue("etl", "plain/**"), served.house.home)
         with proxy.running() as access:

@@ -13,7 +13,7 @@ import trio
 from api_calls import step
 from audited import run
 from comity.node.client import NodeClient, TokenWrongError, worker_access
-from comity.node.home.config import Config
+from comity.node.node_dir.config import Config
 from command_line import comity
 from machine_tools import ROOT
 from serving_workers import serving

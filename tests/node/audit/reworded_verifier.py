@@ -36,7 +36,7 @@ def reword_code(loader: SourceFileLoader, name: str) -> CodeType | None:
 def describe_all_terms() -> list[str]:
     """Return the sentence of each cause, need, and obligation in every frozen format."""
     from comity.node.audit.past_governance import PastGovernance
-    from comity.node.messages.catalogue import pages
+    from comity.node.messages.catalog import pages
     from comity.protocol.bodies.outcome import Cause, Need, Obligation
     from report_vectors import OF_FORMS
 
@@ -51,8 +51,8 @@ def describe_all_terms() -> list[str]:
 
 def verify_reworded() -> dict[str, Any]:
     SourceFileLoader.get_code = reword_code
-    from comity.node.messages.catalogue import pages
-    from comity.node.messages.sentences import cause_sentence
+    from comity.node.messages.catalog import pages
+    from comity.node.messages.reason_text import cause_sentence
     from comity.protocol.bodies.engine_media_types import VIEW_SEEN
     from report_vectors import OF_FORMS, result_of
 

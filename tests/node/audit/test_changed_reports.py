@@ -104,9 +104,11 @@ def test_no_request_and_no_copy_can_be_left_out(reports, place):
 def test_no_decline_and_no_rollback_can_be_left_out_with_its_record(reports, place, monkeypatch, hidden):
     north, _ = reports
     if hidden == "declined":
-        monkeypatch.setattr("comity.node.audit.matters.is_answer", lambda word: word.body.claim == "approval")
+        monkeypatch.setattr(
+            "comity.node.audit.row_sources.is_answer", lambda word: word.body.claim == "approval"
+        )
     else:
-        monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("revocation",))
+        monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE", ("revocation",))
     comity("audit", "--home", north.home.path, "--out", place / "report", status=1)
     monkeypatch.undo()
     assert "has no row for" in comity("verify", place / "report", status=1).output
@@ -176,7 +178,7 @@ def test_rejects_a_single_phrase_from_an_earlier_format(reports, name, key):
 
 
 def test_a_row_cannot_ignore_a_revocation_in_the_log(reports, place, monkeypatch):
-    monkeypatch.setattr("comity.node.audit.matters.ADVERSE", ("actuation", "verification"))
+    monkeypatch.setattr("comity.node.audit.row_sources.ADVERSE", ("actuation", "verification"))
     comity("audit", "--home", reports[0].home.path, "--out", place / "report")
     assert "in these columns: outcome" in comity("verify", place / "report", status=1).errors
 

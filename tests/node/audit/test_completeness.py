@@ -14,15 +14,15 @@ from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.attestation.logs.origins import signed_checkpoint
 from comity.attestation.logs.tree import GrowingTree, consistency_proof
 from comity.attestation.logs.witness import two_histories
-from comity.node.audit import row_writing, sources
+from comity.node.audit import report_context, row_writing
 from comity.node.core.control_records import write_control
 from comity.node.core.cosigning import certificates
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.stopped import prune_stopped, stopped_node
+from comity.node.offline_signing import prune_stopped, stopped_node
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.limits import LATE_S
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from older_stores import make_older, sql
 from stopped_clinic import CUT, OUTSIDE, REFUSAL, REMOVE, UNSIGN, Clinic, is_missing
@@ -142,11 +142,13 @@ def test_an_earlier_report_finds_an_end_that_was_cut_with_its_checkpoints(
 
 
 def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, monkeypatch) -> None:
-    copy, matters = clinic.copy(place), row_writing.matters.matters
+    copy, matters = clinic.copy(place), row_writing.row_sources.matters
     (refused,) = (row["record"] for row in rows_of(clinic.first) if row["outcome"] == "refuse")
     with monkeypatch.context() as patched:
         patched.setattr(
-            row_writing.matters, "matters", lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused)
+            row_writing.row_sources,
+            "matters",
+            lambda *a: (e for e in matters(*a) if e.root.id.hex() != refused),
         )
         assert is_missing(copy.audit(status=1)[1], "no row for refusal", clinic.refusal)
     folder, _ = copy.audit()
@@ -162,7 +164,7 @@ def test_a_node_cannot_sign_away_a_row_or_a_header(clinic: Clinic, place: Path, 
 
 def test_records_after_a_later_cosignature_are_late(clinic: Clinic, place: Path, monkeypatch) -> None:
     copy = clinic.copy(place)
-    monkeypatch.setattr(sources, "now", lambda: int(time.time()) + 2 * LATE_S)
+    monkeypatch.setattr(report_context, "now", lambda: int(time.time()) + 2 * LATE_S)
     (earlier,) = set(clinic.first.parent.glob("report-*")) - {clinic.first}
     copy.cosigned(int(time.time()) + 2 * LATE_S, (earlier / "log/1.checkpoint").read_bytes())
     folder, said = copy.audit()
@@ -187,7 +189,7 @@ def test_a_cosignature_that_is_dated_after_the_report_confirms_nothing(clinic: C
 
 def test_a_later_period_has_all_ids_and_none_of_the_headers(clinic: Clinic, place: Path, monkeypatch) -> None:
     later = int(time.time()) + 86_400
-    monkeypatch.setattr(sources, "now", lambda: later)
+    monkeypatch.setattr(report_context, "now", lambda: later)
     folder, said = clinic.copy(place).audit("--since", date_of(later - 60))
     assert f"{SOUTH} has cosigned the log only up to" in "".join(said["log"]["exceptions"])
     assert (folder / "log/headers").read_bytes() == b""
@@ -235,7 +237,7 @@ def test_a_pruning_covers_its_own_records_and_no_change_of_control(
     said = pruned.audit()[1]
     assert any("were pruned" in each for each in said["log"]["exceptions"])
     later = int(time.time()) + 86_400
-    monkeypatch.setattr(sources, "now", lambda: later)
+    monkeypatch.setattr(report_context, "now", lambda: later)
     since = ("--since", date_of(later - 60))
     assert is_missing(
         pruned.copy(place, "DELETE FROM records WHERE kind = 'start'").audit(*since, status=1)[1],
@@ -294,7 +296,7 @@ def test_a_stopped_node_is_green_for_a_period_that_was_witnessed(
     clinic: Clinic, place: Path, monkeypatch
 ) -> None:
     last, later = clinic.summary["log"]["witnesses"][0]["until"], int(time.time()) + 60
-    monkeypatch.setattr(sources, "now", lambda: later)
+    monkeypatch.setattr(report_context, "now", lambda: later)
     copy = clinic.copy(place)
     assert copy.audit("--until", date_of(last - 1))[1]["enforced"]
     assert not copy.audit()[1]["enforced"]

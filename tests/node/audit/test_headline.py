@@ -7,16 +7,16 @@ import pytest
 
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import Note, cosign, parse_note
-from comity.node.audit import sources
+from comity.node.audit import report_context
 from comity.node.audit.log_writing import LogWriter
 from comity.node.core.control_records import controls
-from comity.node.home.home import NODE_KEY, Home
-from comity.node.home.keystore import load_seed
 from comity.node.maintenance.audit_mode_signing import follow_audit_mode
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.stopped import prune_stopped, stopped_node
+from comity.node.node_dir.keystore import load_seed
+from comity.node.node_dir.node_directory import NODE_KEY, Home
+from comity.node.offline_signing import prune_stopped, stopped_node
 from comity.node.store.scan import Scan
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from older_stores import sql
 from stopped_clinic import CUT, OUTSIDE, UNSIGN, Clinic
@@ -91,7 +91,9 @@ def first_note(clinic):
 def test_an_old_cosignature_confirms_no_later_end(clinic, place, monkeypatch, script):
     copy, origin = clinic.copy(place, script + UNSIGN), clinic.summary["log"]["logs"][0]["origin"]
     sql(copy.home.store, "INSERT INTO checkpoints VALUES (?, 1, 1, 1, ?)", origin, first_note(clinic))
-    monkeypatch.setattr(sources, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}})
+    monkeypatch.setattr(
+        report_context, "checkpoint", lambda _: {"cosigned": [f"{SOUTH}/node/n1"], "problems": {}}
+    )
     folder, report = copy.audit()
     assert (unmet(folder), report["headline"]["tone"]) == (["witnessed"], "warning")
     assert "Witnesses confirm the history: no, only up to" in comity("verify", folder).output

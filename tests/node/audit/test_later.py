@@ -11,13 +11,13 @@ import pytest
 
 from api_calls import approver, equip, make, solo, step, submit
 from audited import asked_again, month, rows_of, run, signed_again, until
-from comity.node.audit import row_writing, rows_v1, sources, statement
+from comity.node.audit import report_context, row_writing, rows_v1, statement
 from comity.node.audit.log_writing import LogWriter
 from comity.node.audit.rows import Row, in_words
 from comity.node.audit.rows_from_records import Matter
 from comity.node.client import OutputForm, VerificationForm
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from houses import found, inhabited
 from studies import IN_STUDY, NOTHING_PERSONAL, PATIENTS, clinic_and_institute, eventually, studies
@@ -166,8 +166,8 @@ async def test_a_request_that_is_voted_on_again_is_in_the_report_of_that_time(
         await run(house, "approve", intent, *officer, "--withdraw")
         await asked_again(house, services[0], intent)
         # Votes state the time of their ask, which may be ahead.
-        later = sources.now() + 60
-        monkeypatch.setattr(sources, "now", lambda: later)
+        later = report_context.now() + 60
+        monkeypatch.setattr(report_context, "now", lambda: later)
         rows = await audit(house, place / "all")
         assert [row["outcome"] for row in rows] == ["approved", "execute", "defer"]
         assert rows == await audit(house, place / "then", "--since", rows[-1]["at"])

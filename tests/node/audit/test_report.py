@@ -20,14 +20,14 @@ from structlog.testing import capture_logs
 from agents import POLICY, RULES
 from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run, signed_again
-from comity.node.audit import bundling, sources
+from comity.node.audit import bundling, report_context
 from comity.node.audit.csv_escaping import line_of
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.templates import templates
 from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
 from comity.node.core import peer_requests
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.stopped import prune_stopped
+from comity.node.offline_signing import prune_stopped
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from command_line import comity
 from houses import short_folder
@@ -78,8 +78,8 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
         # The partner lacks the ancestors of what it read, and fetches them.
         theirs, said = await m.audit("--asset", "plain/theirs", at=m.south)
         assert (said["rows"], said["rows_unproved"]) == (1, 0)
-        later = sources.now() + 8 * 86_400
-        monkeypatch.setattr(sources, "now", lambda: later)
+        later = report_context.now() + 8 * 86_400
+        monkeypatch.setattr(report_context, "now", lambda: later)
         expired, _ = await m.audit("--outcome", "expired")
         assert [row["record"] for row in rows_of(expired)] == [m.intents["waiting"]]
     roots = shutil.copy(m.south.home.roots, place / "known.toml")

@@ -10,15 +10,15 @@ import pytest
 from api_calls import equip, make, step, submit, submit_record
 from audited import Month, rows_of, run, signed_again, until
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.releasing import subject_of, version_agreement, version_decline
+from comity.attestation.state_machines.releases import subject_of, version_agreement, version_decline
 from comity.node.client import ReleaseForm
-from comity.node.client.forms import SourcesForm
-from comity.node.home.keystore import create_key
+from comity.node.client.step_schemas import SourcesForm
+from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, revocation_of, sign_credential
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Release
-from comity.protocol.deciding.code_reviews import OUTCOMES, parameters_of
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.code_reviews import OUTCOMES, parameters_of
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import found, hand_of, inhabited
 from world import NORTH, SOUTH, policy_body

@@ -10,7 +10,7 @@ import pytest
 from audited import rows_of, sign_again
 from comity.attestation.logs.tree import GrowingTree, subtrees_between
 from comity.node.audit.log_files import Stated
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from houses import short_folder
 from stopped_clinic import REFUSAL, UNSIGN, is_missing

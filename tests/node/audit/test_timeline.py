@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.audit.past_governance import PastGovernance
 from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
-from comity.node.facts.audit_mode_records import AuditMode
+from comity.node.derived_state.audit_mode_records import AuditMode
 from comity.node.store.history import as_stored
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.toml_values import date_of
 from world import NORTH, SOUTH, START, World
 
 ON, OFF = AuditMode((f"{NORTH}/export",)).parts()[0], AuditMode().parts()[0]

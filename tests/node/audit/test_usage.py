@@ -9,7 +9,7 @@ import msgspec
 
 from api_calls import make, step, submit
 from audited import CONTEXT, month, run
-from comity.node.audit.sources import sources
+from comity.node.audit.report_context import sources
 from comity.node.audit.usage import Line, Usage, write_lines
 from command_line import comity
 from houses import hand_of

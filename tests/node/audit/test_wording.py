@@ -13,10 +13,10 @@ from string import Formatter
 import pytest
 
 from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.reason_messages import describe_term
 from comity.node.audit.statement import FORM
 from comity.node.audit.store_gaps import Coverage
 from comity.node.audit.templates import templates
-from comity.node.audit.term_sentences import describe_term
 from comity.node.audit.wording import load_wording
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from machine_tools import TOOL_S

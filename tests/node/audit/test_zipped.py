@@ -16,8 +16,8 @@ from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile, ZipInfo
 
 import pytest
 
-from comity.node.audit import zipped
-from comity.node.audit.zipped import OUTSIDE, is_zip, unpacked
+from comity.node.audit import zip_extraction
+from comity.node.audit.zip_extraction import OUTSIDE, is_zip, unpacked
 from comity.protocol.errors import ConfigError, DecodeError
 
 pytestmark = pytest.mark.filterwarnings("ignore:Duplicate name")
@@ -157,7 +157,7 @@ def test_the_error_names_the_problem(unpack, data, error, problem):
 
 @pytest.mark.parametrize("limit", ["ENTRIES_MAX", "DIRECTORY_BYTES_MAX"])
 def test_the_entries_are_limited(unpack, monkeypatch, limit):
-    monkeypatch.setattr(zipped, limit, 100)
+    monkeypatch.setattr(zip_extraction, limit, 100)
     with pytest.raises(ConfigError, match="than 100 "):
         unpack(zip_of(*map(str, range(98))))
 

@@ -14,10 +14,10 @@ import pytest
 
 from cleared_clinic import HOME_RULES, ClearedClinic, at_home, release
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.clearance.request import Use
-from comity.node.clearance.table import TABLE
-from comity.node.client.forms import CheckForm, VerificationForm
-from comity.node.home.home import Home
+from comity.node.access_checks.condition_table import TABLE
+from comity.node.access_checks.request import Use
+from comity.node.client.step_schemas import CheckForm, VerificationForm
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.exchange.sealing import recipient_statement
 from older_stores import sql
 from studies import INSTITUTE, NORTH, SOUTH, backup, eventually, on, policy, restore, studies
@@ -70,7 +70,7 @@ QUICK = ("rules_withhold_no_more", "is_not_invalidated", "applied_lists_are_curr
 @pytest.fixture(scope="module")
 def clinic():
     with pytest.MonkeyPatch.context() as patch, studies(expected=("coalition_out",)) as here:
-        patch.setattr("comity.node.upkeep.FOLLOW_EVERY_S", 0.5)
+        patch.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
         running = ClearedClinic(here).found(patch)
         running.patch = patch
         yield running

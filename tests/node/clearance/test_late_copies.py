@@ -11,12 +11,12 @@ import pytest
 
 import comity
 from agents import Holder
-from comity.node.clearance.clearing import Cleared, clear
-from comity.node.clearance.request import Request, Use
-from comity.node.clearance.table import TABLE
+from comity.node.access_checks.authorization import Cleared, clear
+from comity.node.access_checks.condition_table import TABLE
+from comity.node.access_checks.request import Request, Use
 from comity.node.client import NodeError, StartForm
-from comity.node.client.forms import RefusalForm, VerificationForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.step_schemas import RefusalForm, VerificationForm
 from comity.node.clock import SystemClock
 from comity.node.core.worker_thread import Worker
 from comity.protocol.errors import LocalProtocolError

@@ -8,9 +8,9 @@ import socket
 
 import pytest
 
-from comity.node.fates import fate_of
-from comity.node.home.home import Home
-from comity.node.host.process_lock import has_process, listening_process
+from comity.node.node_dir.node_directory import Home
+from comity.node.os_utils.process_lock import has_process, listening_process
+from comity.node.retention_rules import fate_of
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import draft, environment, hand_of, join, make_member, short_folder, sign

@@ -11,7 +11,7 @@ import pytest
 
 from admission import REGISTRY, Admission
 from comity.node.coalition.memberships import memberships
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from organizations import Organization, founded_organizations
 from ports import free_ports
 from quick_terminal import QuickTerminal

@@ -20,13 +20,13 @@ from comity.node.cli.app import app
 from comity.node.cli.operating.node import transport_for
 from comity.node.cli.operating.node_status import _why_no_vote
 from comity.node.cli.terminal.commands import new_app, skip_unnamed
-from comity.node.home.keystore import companion
+from comity.node.node_dir.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
+from comity.node.signing.context import whole_subject
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.hand import whole_subject
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import decode_record
 from command_line import Said, comity
 from houses import environment, found, hand_of
 from next_epochs import EAST, after_two_ballots
@@ -123,7 +123,7 @@ try:
 except SystemExit:
     pass
 heavy = {"cedarpy", "cryptography", "dagster", "hypercorn", "libp2p", "nacl", "starlette", "trio"}
-heavy |= {"comity.node.client.forms", "comity.protocol.bodies.governance"}
+heavy |= {"comity.node.client.step_schemas", "comity.protocol.bodies.governance"}
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(

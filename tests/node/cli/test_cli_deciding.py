@@ -16,7 +16,7 @@ import pytest
 
 from api_calls import equip, make, released, solo, step, submit
 from audited import CONTEXT, run
-from comity.node.cli.decisions.intent_words import because, columns_of
+from comity.node.cli.decisions.intent_output import because, columns_of
 from comity.node.client import (
     ActuationForm,
     InputForm,
@@ -26,8 +26,8 @@ from comity.node.client import (
     StepForm,
 )
 from comity.protocol.bodies.governance import AuthorityClass, Purpose
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, inhabited
 from waiting import Wait

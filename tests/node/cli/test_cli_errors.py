@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
+from comity.node.cli.terminal.formatting import own_name
 from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.table_layout import table_lines
-from comity.node.cli.terminal.words import own_name
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.home.keystore import companion, load_key
+from comity.node.node_dir.keystore import companion, load_key
 from comity.protocol.errors import ConfigError
 from command_line import Said, comity
 from houses import found, make_member

@@ -11,8 +11,8 @@ import pytest
 
 from comity.attestation.bundles.roots import format_roots, parse_roots
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.home.home import Home
-from comity.protocol.writing.identifiers import sha256
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import make_member
 from stories import Pooled

@@ -12,7 +12,7 @@ import pytest
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext, platform_of
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.writing.encoding import encode
+from comity.protocol.serialization.encoding import encode
 from command_line import comity
 from made_tpm import ROOT, MadeTpm, sized
 from surface import fields_said

@@ -8,7 +8,7 @@ import trio
 
 from api_calls import solo
 from comity.node.client import LaunchedStep, LaunchForm, OutputForm, StandingsForm
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from page_visits import CONTEXT
 from world import RULES, policy_body

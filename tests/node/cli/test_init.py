@@ -8,8 +8,8 @@ import pytest
 
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.dev.project import NoProjectError, find_projects
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from command_line import Said, comity
 
 COMPONENTS = """

@@ -25,21 +25,21 @@ import trio
 
 from comity import Files, WriteRefused, step
 from comity.attestation.bundles.engine_ids import NEWEST, engine_id
-from comity.gossip.guests import guest_key
-from comity.gossip.libp2p_guests import visit
-from comity.node.cli.membership import inviting
+from comity.gossip.invitees import guest_key
+from comity.gossip.libp2p_invitees import visit
+from comity.node.cli.membership import inviter as inviting
 from comity.node.cli.membership.joining_by_code import _checked, _shown_fingerprint
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.coalition.coalition_file import parse_coalition
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.node.coalition.epoch_view import policies_of
-from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.invitation_code import Code, format_code, parse_code, seed_of
 from comity.node.coalition.invitation_fingerprint import founders_fingerprint
-from comity.node.coalition.invitation_forms import Answer, Founders, Introduction, Request, unpacked
+from comity.node.coalition.invitation_messages import Answer, Founders, Introduction, Request, unpacked
 from comity.node.coalition.memberships import memberships
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.home.home import Home
-from comity.protocol.deciding.editions import Edition
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity

@@ -11,7 +11,7 @@ import pytest
 from answer_types import differences
 from api_calls import equip, make, solo, step, submit
 from audited import run
-from comity.node.client.answers import IntentStanding
+from comity.node.client.responses import IntentStanding
 from manual.reference.json import PRINTED, page
 from surface import fields_said
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.client.export_signs import MadeTable, sign_of_leaving
+from comity.node.client.export_detection import MadeTable, sign_of_leaving
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
 from comity.node.coalition.policy_project_comparison import ProjectComparison

@@ -10,9 +10,9 @@ import typer
 
 import comity
 from comity.node.cli.terminal.options import CommonOptions, SigningOptions
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from comity.node.coalition.policy_edits import PolicyText
-from comity.node.coalition.rule_lines import PERSONAL_RULE
-from comity.protocol.writing.toml_document import parse_toml
+from comity.protocol.serialization.toml_document import parse_toml
 from studies import NORTH, policy, studies
 from warehouse_clinic import step
 

@@ -10,13 +10,13 @@ import pytest
 import houses
 from api_calls import solo, step, submit
 from audited import run
-from comity.node.cli.membership.coalition_words import say_changes
+from comity.node.cli.membership.coalition_output import say_changes
 from comity.node.cli.terminal.output import Console
 from comity.node.client import NodeClient
-from comity.node.client.governance_forms import DecisionTrialAnswer, OutdatedAsset
+from comity.node.client.governance_schemas import DecisionTrialAnswer, OutdatedAsset
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.name_warnings import misspelt_assets
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import make_member

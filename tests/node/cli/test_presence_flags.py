@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 import comity
-from comity.node.coalition.rule_lines import PERSONAL_RULE
+from comity.node.coalition.entry_settings import PERSONAL_RULE
 from studies import NORTH, policy, studies
 from warehouse_clinic import step
 

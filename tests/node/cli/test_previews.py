@@ -10,7 +10,7 @@ from typing import Any
 from api_calls import make, solo, step, submit
 from audited import run
 from comity.node.client import VerificationForm
-from comity.node.home.worker_tokens import issue, list_tokens
+from comity.node.node_dir.worker_tokens import issue, list_tokens
 from command_line import Said
 from houses import RunningHouse
 from world import NORTH

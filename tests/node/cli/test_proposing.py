@@ -16,12 +16,12 @@ from api_calls import equip, make, step, submit
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.cli.membership.coalition_proposals import say_proposals
 from comity.node.cli.membership.draft_consequences import _of_departure
-from comity.node.cli.terminal.words import when
+from comity.node.cli.terminal.formatting import when
 from comity.node.client import NodeClient
 from comity.node.clock import DAY_S
-from comity.node.coalition.proposing import _awaited, _changes
+from comity.node.coalition.epoch_proposals import _awaited, _changes
 from comity.protocol.bodies.governance import Prepare
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import DEADLINE_S, RunningHouse, found, make_member
 from nodes import still
@@ -107,7 +107,7 @@ async def test_without_ballots_nobody_drafts_beside_a_proposal_of_another_member
 ) -> None:
     """Each of both would have signed its own draft, and nobody signs two."""
     # A refresh would delete the copied file, because the node knows no such proposal.
-    monkeypatch.setattr("comity.node.upkeep.keep_proposals", lambda *_: [])
+    monkeypatch.setattr("comity.node.periodic_tasks.keep_proposals", lambda *_: [])
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         first, second = place / "first.toml", place / "second.toml"

@@ -14,10 +14,10 @@ import trio
 from agents import configure
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
-from comity.node.home.home import Home
-from comity.node.home.worker_tokens import issue, token_of
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_tokens import issue, token_of
 from comity.node.notify.health_changes import LASTING_S, HealthChanges
-from comity.node.signing.hand import now
+from comity.node.signing.context import now
 from command_line import comity
 from metrics_read import scraped
 from moved_clock import MovedClock

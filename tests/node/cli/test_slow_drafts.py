@@ -13,10 +13,10 @@ from comity.node.client import ReadForm
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.limits import LEASE_S, SIGNING_S_MAX
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.toml_values import date_of
 from command_line import comity
 from houses import card_of, found, hand_of, inhabited, make_member, sign
 from world import NORTH, SOUTH

@@ -8,7 +8,7 @@ import pytest
 
 from comity.node.client import NodeClient
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.founding import epoch_of
+from comity.node.coalition.epoch_signing import epoch_of
 from comity.protocol.bodies.governance import Purpose
 from command_line import comity
 from houses import found

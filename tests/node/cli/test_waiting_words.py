@@ -6,8 +6,8 @@ from typing import Any
 
 from rich.console import Console
 
-from comity.node.cli.decisions.intent_words import say_waiting, slots_of
-from comity.node.cli.terminal.words import counted
+from comity.node.cli.decisions.intent_output import say_waiting, slots_of
+from comity.node.cli.terminal.formatting import counted
 from world import BOARD, INSTITUTE, NORTH, SOUTH
 
 ROW: dict[str, Any] = {

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from audited import run
-from comity.node.cli.terminal.words import when
+from comity.node.cli.terminal.formatting import when
 from comity.node.client import NotPermittedError, StartForm
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 from command_line import comity
 from houses import RunningHouse
 from page_visits import OFFICER, ask_for_pooled, pair

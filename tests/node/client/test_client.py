@@ -34,9 +34,9 @@ from comity.node.client import (
     StepForm,
     TokenWrongError,
 )
-from comity.node.client.forms import OutputForm
-from comity.node.client.launch_forms import continuation_of, continues
-from comity.node.host.process_lock import LOCK_FILE
+from comity.node.client.launch_schemas import continuation_of, continues
+from comity.node.client.step_schemas import OutputForm
+from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError, TransportError
 from fake_node import FakeNode, Refusal, execute, fake_home, intent_of
 
@@ -101,7 +101,7 @@ def test_without_a_node_the_error_says_how_to_start_it(home: Path, client: NodeC
 
 def test_a_node_that_is_starting_is_not_said_to_be_missing(home: Path, client: NodeClient) -> None:
     script = (
-        "import sys; from pathlib import Path; from comity.node.host.process_lock import hold_process_lock;"
+        "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import hold_process_lock;"
         "hold_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
     )
     words = [sys.executable, "-c", script, str(home / LOCK_FILE)]

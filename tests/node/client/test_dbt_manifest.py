@@ -9,7 +9,7 @@ from dagster_dbt.asset_utils import default_asset_key_fn, get_upstream_unique_id
 
 from comity.node.sql_tracing.dbt_manifest import dbt_ancestors, dbt_tables
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.spelling import assets_as_written
+from comity.protocol.serialization.name_escaping import assets_as_written
 
 
 def node(kind: str, name: str, *parents: str, **more: Any) -> dict[str, Any]:

@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.home.keystore import companion, create_key
 from comity.node.launching import dagster_webserver as module
 from comity.node.launching.dagster_webserver import Launch, OrchestratorError, Place, Webserver
+from comity.node.node_dir.keystore import companion, create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 from command_line import comity
 from houses import found, hand_of, short_folder
 from ports import free_ports

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from comity.node.host.outgoing_http import proxy_for, route_to
+from comity.node.os_utils.outgoing_http import proxy_for, route_to
 from comity.protocol.errors import ConfigError
 from proxies import proxy, secure, serving, through
 

@@ -26,9 +26,9 @@ from comity.node.coalition.coalition_file import (
 )
 from comity.protocol.bodies.governance import Epoch, NodeCertificate
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import Header, SignedRecord, body_reference
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import Header, SignedRecord, body_reference
 from said import KEY, say, say_epoch
 
 NORTH, SOUTH, BOARD = "clinic-north.example", "clinic-south.example", "board.example"

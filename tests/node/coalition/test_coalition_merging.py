@@ -18,12 +18,12 @@ from comity.node.coalition.coalition_file import (
     read_coalition,
     write_coalition,
 )
-from comity.node.coalition.founding import certify, sign_draft
+from comity.node.coalition.epoch_signing import certify, sign_draft
+from comity.node.coalition.file_verification import require_joinable, verified
 from comity.node.coalition.merging import Copy, _governing, merge_copies
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.verifying import require_joinable, verified
-from comity.node.home.home import Home
 from comity.node.maintenance.joining import merged_records
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.bodies.governance import Commit
 from comity.protocol.errors import ConfigError
 from command_line import comity

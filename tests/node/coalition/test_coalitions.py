@@ -13,29 +13,29 @@ import pytest
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.engine_ids import engine_id
 from comity.node.clock import DAY_S
-from comity.node.coalition import founding
+from comity.node.coalition import epoch_signing
 from comity.node.coalition.cards import format_card, read_card, require_distinct, write_card
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition, parse_coalition
-from comity.node.coalition.fault_tolerance import tolerance
-from comity.node.coalition.founding import (
+from comity.node.coalition.epoch_signing import (
     certificate_for,
     draft_genesis,
     draft_unsigned,
     epoch_of,
     sign_draft,
 )
+from comity.node.coalition.fault_tolerance import tolerance
+from comity.node.coalition.file_verification import require_joinable, require_successor, verified
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.verifying import require_joinable, require_successor, verified
-from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, Home
-from comity.node.home.keystore import author_from_key, companion, create_key
-from comity.node.home.tokens import read_token, read_tokens
-from comity.node.maintenance.new_home import NewHome, make_home
+from comity.node.maintenance.new_node_directory import NewHome, make_home
+from comity.node.node_dir.keystore import author_from_key, companion, create_key
+from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, Home
+from comity.node.node_dir.tokens import read_token, read_tokens
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Taxonomy
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ASK_AHEAD_S
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.toml_values import date_of
 from houses import card_of, draft, found, hand_of, join, make_member, no_passphrase, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, policy_body, taxonomy_body
 
@@ -357,7 +357,7 @@ def test_a_policy_that_the_epoch_does_not_name_changes_nothing(file, homes) -> N
 def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
     file, homes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comity.node.coalition.verifying.ENGINES", {bytes(32): Edition.SECOND})
+    monkeypatch.setattr("comity.node.coalition.file_verification.ENGINES", {bytes(32): Edition.SECOND})
     with pytest.raises(ConfigError, match="doesn't accept the evaluation engine"):
         require_joinable(file, card_of(homes[NORTH]), NOW)
 
@@ -417,7 +417,7 @@ def test_a_policy_that_old_nodes_could_not_read_is_not_drafted(
     homes: dict[str, Home], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as released:
-        released.setattr(founding, "engine_id", lambda _: engine_id(Edition.FIRST))
+        released.setattr(epoch_signing, "engine_id", lambda _: engine_id(Edition.FIRST))
         file = signed_by_all(homes)
     author = hand_of(homes[NORTH]).organization(None, file.coalition)
     rule = AssetRule("*/answers", "health", columns=(ColumnClass("How old are you? " * 20, "age"),))

@@ -3,7 +3,7 @@
 import pandas as pd
 import pytest
 
-from comity.node.client.column_forms import ColumnShape
+from comity.node.client.column_schemas import ColumnShape
 from comity.node.coalition.column_proposals import ColumnProposal, proposal_for
 from comity.steps.tables.column_shapes import shapes_in
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import CoalitionFile, format_coalition, parse_coalition
-from comity.node.coalition.founding import completed, epoch_of
+from comity.node.coalition.epoch_signing import completed, epoch_of
+from comity.node.coalition.file_verification import verified
 from comity.node.coalition.next_epoch_drafts import draft_successor
-from comity.node.coalition.verifying import verified
-from comity.node.home.home import NODE_KEY, Home
-from comity.node.home.keystore import author_from_key, companion, create_key
 from comity.node.maintenance.joining import merged_records
+from comity.node.node_dir.keystore import author_from_key, companion, create_key
+from comity.node.node_dir.node_directory import NODE_KEY, Home
 from comity.protocol.bodies.governance import Commit
 from houses import card_of, found, hand_of, sign
 from world import BOARD, INSTITUTE, NORTH, SOUTH

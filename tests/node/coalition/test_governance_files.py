@@ -12,10 +12,10 @@ from comity.node.coalition.name_warnings import name_warnings
 from comity.node.coalition.policy_editions import require_readable
 from comity.node.coalition.policy_templates import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Member, Release
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import STRING_BYTES_MAX
-from comity.protocol.writing.encoding import Form, decode, encode
+from comity.protocol.serialization.encoding import Form, decode, encode
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from comity.node.clock import SystemClock
 from comity.node.coalition.connectivity import MemberConnectivity, connectivity_of
 from comity.node.core.peers import PeerConnection
-from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination
 from comity.node.maintenance.doctor_node import peers
+from comity.node.node_dir.node_directory import Home
 from comity.node.views.node_state import status
 from command_line import comity
 from houses import FOUR, draft, join, make_member, short_folder, sign

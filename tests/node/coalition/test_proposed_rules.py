@@ -11,11 +11,11 @@ from comity.attestation.bundles.engine_ids import engine_id
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.initial_policy import MadeTable, additions, proposed_files, write_missing
-from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
+from comity.node.coalition.personal_column_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.policy_editions import require_readable
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.identifiers import pattern_matches
+from comity.protocol.serialization.identifiers import pattern_matches
 
 PERSONAL = """
     email customer_email EmailAddress e-mail contact_email_primary phone phone_number mobile_phone Telefonnummer

@@ -12,10 +12,10 @@ from typing import Final
 import msgspec
 import pytest
 
+from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE, STANDARD_SENTENCES
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
 from comity.node.coalition.initial_policy import shared_files
 from comity.node.coalition.policy_edits import PolicyText
-from comity.node.coalition.rule_lines import BASE_RULES, PERSONAL_RULE, STANDARD_SENTENCES
 
 POLICY: Final = Path("policy.toml")
 EXPLANATION: Final = """\

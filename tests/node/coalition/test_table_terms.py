@@ -9,10 +9,10 @@ from comity.attestation.bundles.engine_ids import ENGINES
 from comity.node.cli.membership.invitation_rules import Founding
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.node.cli.terminal.options import SigningOptions
-from comity.node.coalition.founding import digests_of
+from comity.node.coalition.epoch_signing import digests_of
 from comity.node.coalition.governance_files import NamedPolicy, read_policy
 from comity.node.coalition.policy_editions import require_readable
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column
 from command_line import comity

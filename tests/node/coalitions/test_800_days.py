@@ -10,9 +10,9 @@ import pytest
 
 from comity.node.client import NodeError
 from comity.node.clock import DAY_S
-from comity.node.home.home import Home
-from comity.node.home.worker_tokens import issue
-from comity.node.signing.hand import now
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_tokens import issue
+from comity.node.signing.context import now
 from command_line import comity
 from moved_clock import MovedClock
 from studies import (

@@ -14,7 +14,7 @@ from comity.node.cli.terminal.invocation import as_typed
 from comity.node.client.local_node import LocalNode, latest_local_node
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.local.project_rules import bring_into_force
+from comity.node.local_node.project_rules import bring_into_force
 from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, for_coalition
 from comity.node.views import connectivity
 from command_line import comity, commands

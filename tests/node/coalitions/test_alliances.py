@@ -22,9 +22,9 @@ from alliances import (
     recognising,
 )
 from comity.node.client import NodeError
-from comity.node.client.forms import VerificationForm
-from comity.protocol.deciding.vouchers import VOUCHED
-from comity.protocol.writing.body_decoding import decode_body
+from comity.node.client.step_schemas import VerificationForm
+from comity.protocol.decision_inputs.vouchers import VOUCHED
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from studies import BASE, backup, eventually, policy, restore
 

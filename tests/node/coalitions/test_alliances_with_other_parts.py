@@ -16,9 +16,9 @@ from alliances import (
     lacks,
     recognising,
 )
-from comity.node import carrying
+from comity.node import voucher_collector
 from comity.node.client import NodeError, ReleaseForm
-from comity.node.client.forms import VerificationForm
+from comity.node.client.step_schemas import VerificationForm
 from comity.node.clock import HOUR_S, SystemClock
 from command_line import comity
 from houses import EarlierClock
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow_file
 @pytest.fixture
 def after_hours(monkeypatch):
     """Sets the clocks of all nodes ahead."""
-    monkeypatch.setattr(carrying, "ROUND_EVERY_S", 0.0)
+    monkeypatch.setattr(voucher_collector, "ROUND_EVERY_S", 0.0)
     monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.seconds()))
     return lambda hours: monkeypatch.setattr(
         EarlierClock, "seconds", lambda self: SystemClock.seconds(self) + hours * HOUR_S

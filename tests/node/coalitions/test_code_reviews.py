@@ -10,13 +10,13 @@ import pytest
 
 from agents import Holder, agent, officer
 from comity.node.client import NodeError, OutputForm, SourcesForm, StartForm, StepAnswer
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.core import code_file_lists
-from comity.node.home.home import Home
 from comity.node.intents import submitted_records
 from comity.node.maintenance.pruning_plan import open_store, plan
+from comity.node.node_dir.node_directory import Home
 from comity.node.signing import code_reviews
-from comity.node.signing.hand import now
+from comity.node.signing.context import now
 from comity.steps.evidence.sources_for_review import sources_in
 from command_line import comity
 from moved_clock import MovedClock

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from comity.node.client import NodeError
-from comity.node.client.audit_forms import AuditClient
-from comity.node.facts.audit_mode_records import AuditMode, audit_modes
-from comity.node.home.home import Home
+from comity.node.client.audit_client import AuditClient
+from comity.node.derived_state.audit_mode_records import AuditMode, audit_modes
 from comity.node.maintenance.pruning_plan import open_store, plan
-from comity.node.stopped import prune_stopped, stopped_node
+from comity.node.node_dir.node_directory import Home
+from comity.node.offline_signing import prune_stopped, stopped_node
 from comity.node.store.history import history
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.errors import ConfigError, StoreError

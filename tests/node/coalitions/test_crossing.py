@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from comity.node.client import NodeError, OutputForm, VerificationForm, WithdrawalForm
-from comity.node.client.forms import CheckForm, ColumnNoteForm
-from comity.node.client.governance_forms import ReleaseForm
-from comity.protocol.deciding.column_classes import column_key
-from comity.protocol.writing.body_decoding import decode_body
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.step_schemas import CheckForm, ColumnNoteForm
+from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.serialization.body_decoding import decode_body
 from studies import (
     AT_HOME,
     EAST,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from houses import short_folder
 from signing_commands import KeyService, make_key_service

@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
-from comity.node.client.launch_forms import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client.launch_schemas import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
+from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_index import Subjects
 from comity.node.intents.deciding import joint_decision
-from comity.node.subjects.subject_client import send_index
-from comity.node.subjects.subject_index import Subjects
 from comity.protocol.exchange.sidecar import decode_sidecar
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 from command_line import comity
 from organizations import CONTEXT, DIGEST
 from studies import (

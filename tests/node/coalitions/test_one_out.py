@@ -15,11 +15,11 @@ from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import certify
+from comity.node.coalition.epoch_signing import certify
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
-from comity.node.home.home import Home
-from comity.node.signing.hand import now
+from comity.node.node_dir.node_directory import Home
+from comity.node.signing.context import now
 from comity.protocol.errors import StoreError
 from command_line import comity
 from houses import hand_of

@@ -7,8 +7,8 @@ import shutil
 
 import pytest
 
-from comity.node.client.audit_forms import AuditClient
-from comity.node.home.home import Home
+from comity.node.client.audit_client import AuditClient
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from memory_network import MemoryTransport
 from older_stores import sql

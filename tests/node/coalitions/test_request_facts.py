@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from comity.node.client import OutputForm, RefusalForm, SourcesForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
 from studies import (
     APPROVED,
     DEFERRED,

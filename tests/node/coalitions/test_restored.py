@@ -9,15 +9,15 @@ import pytest
 
 from agents import Holder, officer
 from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
-from comity.node.client.forms import CheckForm, FailureForm
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
+from comity.node.client.step_schemas import CheckForm, FailureForm
 from comity.node.core import service
-from comity.node.home.home import Home
-from comity.node.home.restore_note import undone
-from comity.node.signing.hand import now
-from comity.node.subjects.subject_client import permit_values
-from comity.protocol.writing.identifiers import sha256
+from comity.node.data_subjects.subject_client import permit_values
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.restore_history import undone
+from comity.node.signing.context import now
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from lineage_events import with_endpoint
 from older_stores import no_cursors, sql

@@ -15,15 +15,15 @@ import pytest
 import studies as support
 from agents import Holder
 from comity.node.client import NodeError, OutputForm, StartForm
-from comity.node.client.audit_forms import AuditClient
-from comity.node.client.forms import CheckForm
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm
+from comity.node.client.audit_client import AuditClient
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
+from comity.node.client.step_schemas import CheckForm
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.home.home import Home
-from comity.node.signing.hand import now
-from comity.protocol.writing.body_decoding import decode_body
+from comity.node.node_dir.node_directory import Home
+from comity.node.signing.context import now
+from comity.protocol.serialization.body_decoding import decode_body
 from command_line import comity
 from older_stores import sql
 from organizations import DIGEST

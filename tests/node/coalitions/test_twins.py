@@ -12,14 +12,14 @@ import msgspec
 import pytest
 
 from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
-from comity.node.client.forms import CheckForm, WithheldForm
 from comity.node.client.problems import Refused
-from comity.node.home.home import Home
-from comity.node.intents.deciding import filing
-from comity.node.subjects.subject_client import send_index
-from comity.node.subjects.subject_index import Subjects
+from comity.node.client.step_schemas import CheckForm, WithheldForm
+from comity.node.data_subjects.subject_client import send_index
+from comity.node.data_subjects.subject_index import Subjects
+from comity.node.intents.deciding import intent_submission
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.bodies.control_changes import CONTROLS
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from organizations import DIGEST
 from studies import APPROVED, DEFERRED, Member, Studies, clinic_and_institute, eventually, on, studies
 
@@ -123,7 +123,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
         north.bridge.discard(DiscardForm(intent, begun, "released", DIGEST, 1, "text/csv", []))
     require_twins(north, actuation=0)
 
-    file_step, filed = filing.file_step, []
+    file_step, filed = intent_submission.file_step, []
 
     def file_in_the_study_only(core: Any, *more: Any) -> bytes:
         if core.is_alone:
@@ -132,7 +132,7 @@ def test_a_step_is_neither_filed_nor_discarded_in_one_coalition_alone(
         return filed[-1]
 
     with monkeypatch.context() as patched:
-        patched.setattr(filing, "file_step", file_in_the_study_only)
+        patched.setattr(intent_submission, "file_step", file_in_the_study_only)
         for asset, changes in (("pooled", {}), ("released", {"code": "0" * 64})):
             with pytest.raises(NodeError, match="killed"):
                 north.step(asset, **changes)

@@ -9,7 +9,7 @@ import trio
 from playwright.sync_api import Page
 
 from browser import browsers
-from comity.node.home.config import read_config, write_config
+from comity.node.node_dir.config import read_config, write_config
 from command_line import comity
 from organizations import free_ports
 from page_visits import approve, go, import_key, look_at

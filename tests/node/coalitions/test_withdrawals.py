@@ -8,13 +8,13 @@ import pytest
 
 from alliances import Alliance, Region
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.subjects.subject_client import permit_values, send_index
-from comity.node.subjects.subject_index import Subjects
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.deciding.replaced_values import OLDER_ROWS
-from comity.protocol.writing.identifiers import sha256
+from comity.node.data_subjects.subject_client import permit_values, send_index
+from comity.node.data_subjects.subject_index import Subjects
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import EarlierClock
 from studies import (

@@ -10,19 +10,19 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.invalidation import mark as aftermath_mark
-from comity.attestation.machines.supporting_records import certificate_records
-from comity.node.client.forms import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
+from comity.attestation.state_machines.invalidation import mark as aftermath_mark
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
 from comity.node.core import versions_to_recheck
 from comity.node.core.outgoing import Wake
-from comity.node.intents.work import reads, starts, verifications
-from comity.node.intents.work.sidecars import sidecar_for
+from comity.node.intents.execution import reads, starts, verifications
+from comity.node.intents.execution.sidecars import sidecar_for
 from comity.node.views import lineage as ancestry
 from comity.node.views.version_reports import reports_on
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from versions_made import asked, make
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, RULES, SOUTH, START, World, policy_body

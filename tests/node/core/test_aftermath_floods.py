@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.invalidation import MARKS_MAX, version_findings
+from comity.attestation.state_machines.invalidation import MARKS_MAX, version_findings
 from comity.node.core import versions_to_recheck
 from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Actuation, Content, Metering, Observation
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Obligation
-from comity.protocol.deciding.governance_state import GovernanceState
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import HEADER_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from nodes import Still, still
 from world import BOARD, FOUR, NORTH, SOUTH, START, Organization, World
 

@@ -10,19 +10,19 @@ import pytest
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.facts.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
+from comity.node.derived_state.approvers import CREDENTIALS_MAX, approvals_by, credential_rows
 from comity.node.intents.submitted_records import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
-from comity.node.page import views as page_views
-from comity.node.signing.asking import approval
+from comity.node.signing.approvals_and_tickets import approval
 from comity.node.views.intents_and_decisions import decisions
 from comity.node.views.waiting_list import waiting
 from comity.node.views.why import why
+from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.outcome import Need
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from next_epochs import successor
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
@@ -198,7 +198,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
         await until(lambda: waits(south) == {asked.intent})
         teller = IntentChanges()
         assert told(south, teller) == ["waits"]
-        monkeypatch.setattr("comity.node.signing.asking.now", south.core.clock.now)
+        monkeypatch.setattr("comity.node.signing.approvals_and_tickets.now", south.core.clock.now)
         holder = Author(SOUTH, key(OFFICER), sha256(b"salt"), own.id, world[SOUTH].coalition)
         record = approval(holder, south.core.holdings.get(intent).record, hours=1)
         await south.service.call(lambda: submit_record(south.core, record.encoded()))

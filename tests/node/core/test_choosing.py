@@ -11,15 +11,15 @@ from msgspec.structs import replace as replace_member
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.next_epoch import BALLOT_S, DRAFT_BYTES_PER_MEMBER_MAX
+from comity.attestation.state_machines.next_epoch import BALLOT_S, DRAFT_BYTES_PER_MEMBER_MAX
+from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
 from comity.node.core.batches import RequestWithRecords
 from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import admit_few, close_page, end_round, feed_request
 from comity.node.core.identity import Identity
 from comity.node.core.next_epoch import SILENCE_S
 from comity.node.core.outgoing import OutgoingOffer
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.node.intents.submitted_records import submit_record
 from comity.node.store.rows import Cursor
 from comity.node.views.member_problems import problem_of
@@ -27,9 +27,9 @@ from comity.protocol.bodies.governance import Commit, Member, Prepare
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import FeedFrame, PageFrame, decode_answer, encode_frame
 from comity.protocol.limits import PAGE_BYTES_MAX
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.toml_values import date_of
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.toml_values import date_of
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore

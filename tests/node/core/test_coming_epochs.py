@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio.testing
 
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.requester import IntentFiled, SendAsk
+from comity.attestation.state_machines.record_set import EPOCHS_COMING_MAX
+from comity.attestation.state_machines.requester import IntentFiled, SendAsk
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake
@@ -26,7 +26,7 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
-from comity.protocol.writing.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore
@@ -198,7 +198,7 @@ def test_rival_that_came_with_an_ask_is_found_after_a_restart(store: Store) -> N
 
 
 def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    from comity.attestation.machines import holdings as module
+    from comity.attestation.state_machines import record_set as module
 
     monkeypatch.setattr(module, "SLOTS_HELD_MAX", 1)
     world = World()
@@ -212,7 +212,7 @@ def test_slots_that_were_forgotten_are_asked_for_again(store: Store, monkeypatch
 
 
 def test_of_many_rivals_the_first_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    from comity.attestation.machines import holdings as module
+    from comity.attestation.state_machines import record_set as module
 
     monkeypatch.setattr(module, "SLOT_RIVALS_MAX", 3)
     world = World()
@@ -315,7 +315,7 @@ def _asked_otherwise(north: Any, ask: SignedRecord) -> SignedRecord:
     import msgspec
 
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.writing.body_decoding import decode_body
+    from comity.protocol.serialization.body_decoding import decode_body
 
     body: Any = decode_body(ask)
     record: SignedRecord = north.node.write(

@@ -23,8 +23,8 @@ from comity.node.core.cosigning import (
 from comity.node.core.identity import Identity
 from comity.node.core.own_log import Reply
 from comity.node.core.witnessing import peer_reply
-from comity.node.store.notes import KeptCheckpoint
 from comity.node.store.queries import Store
+from comity.node.store.state_rows import KeptCheckpoint
 from comity.protocol.bodies.accountability import Misbehaviour
 from comity.protocol.exchange.frames import CosignFrame, ProblemFrame, encode_frame
 from core_callbacks import DENY_ALL

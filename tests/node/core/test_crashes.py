@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from comity.attestation.machines.holdings import Holdings
+from comity.attestation.state_machines.record_set import Holdings
 from comity.protocol.bodies.contradictions import slot_of
 from crashing import Death, Story
 from world import ENGINES, FOUR, NORTH, SOUTH, World

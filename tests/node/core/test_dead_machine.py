@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from comity.attestation.machines.requester import IntentFiled, SendAsk
-from comity.attestation.machines.voter import AskArrived
+from comity.attestation.state_machines.requester import IntentFiled, SendAsk
+from comity.attestation.state_machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.protocol.exchange.frames import DeclineFrame
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from core_callbacks import DENY_ALL
 from crashing import Clock, MortalStore
 from houses import environment, short_folder

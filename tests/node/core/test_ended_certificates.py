@@ -11,11 +11,11 @@ import pytest
 from comity.attestation.authority.signing import SigningKey
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import certify
+from comity.node.coalition.epoch_signing import certify
 from comity.node.core.core import CoalitionCore
 from comity.node.core.identity import Identity
 from comity.node.core.peer_requests import answer_peer
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.exchange.frames import (
     Answer,
     FeedFrame,

@@ -14,9 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from comity.gossip.gossip import GossipMessage
-from comity.node.core import gossiping
-from comity.node.core.gossiping import AGAIN_S, OTHERS_MAX, GossipTask, fallback_sources
-from comity.protocol.writing.identifiers import sha256
+from comity.node.core import gossip_task
+from comity.node.core.gossip_task import AGAIN_S, OTHERS_MAX, GossipTask, fallback_sources
+from comity.protocol.serialization.identifiers import sha256
 
 NAMES = st.integers().map(lambda seed: [f"spiffe://m{number}.example/node/{seed}" for number in range(12)])
 AUTHOR = "spiffe://author.example/node/n1"
@@ -142,6 +142,6 @@ async def test_who_answers_with_nothing_keeps_no_head_from_anybody(
     def lacks(*_: object) -> SimpleNamespace:
         return SimpleNamespace(records=(), heads=() if chosen[helpful] in asked else (head,))
 
-    monkeypatch.setattr(gossiping, "lacking", lacks)
+    monkeypatch.setattr(gossip_task, "lacking", lacks)
     await GossipTask(cast("Any", Heads("a", connected)), Deaf())._look(AUTHOR, b"")
     assert asked == chosen[: helpful + 1]

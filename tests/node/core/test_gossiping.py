@@ -11,12 +11,12 @@ import trio
 
 from comity.gossip.gossip import interval_s
 from comity.node.core import service as service_module
-from comity.node.core.gossiping import PENDING_MAX, UnpublishedNews, lacking
+from comity.node.core.gossip_task import PENDING_MAX, UnpublishedNews, lacking
 from comity.node.core.outgoing import News
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
 from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from comity.attestation.machines import recent_records
-from comity.protocol.writing.identifiers import sha256
+from comity.attestation.state_machines import recent_records
+from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from world import NORTH, SOUTH, World
 

@@ -23,11 +23,11 @@ import trio
 import mortal_node
 from api_calls import equip, step
 from comity.node.client import ActuationForm, NodeError, StartForm
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import Ready, read_home_contents, run_node
 from comity.node.store.queries import Store
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from houses import EarlierClock, RunningHouse, draft, environment, join, make_member, short_folder, sign
 from ports import free_ports
 from waiting import Wait

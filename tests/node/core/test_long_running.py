@@ -10,19 +10,19 @@ import pytest
 import trio
 import trio.testing
 
-from comity.attestation.machines import requester
-from comity.attestation.machines.requester import NewsArrived, VoteArrived, VoterAbstained
-from comity.attestation.machines.tracked_intent import TrackedIntent
-from comity.attestation.machines.voter import AskArrived, SendVote
-from comity.node.client.forms import StepAnswer, StepForm
+from comity.attestation.state_machines import requester
+from comity.attestation.state_machines.requester import NewsArrived, VoteArrived, VoterAbstained
+from comity.attestation.state_machines.tracked_intent import TrackedIntent
+from comity.attestation.state_machines.voter import AskArrived, SendVote
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import StepAnswer, StepForm
 from comity.node.core.core import UNUSED_S, CoalitionCore
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
+from comity.node.intents.deciding import intent_submission as steps
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
 from comity.node.views import intents_and_decisions
 from comity.protocol.limits import LEASE_S
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
 from simulation import Simulation, naysayer
 from stepping import defaults, make, step, submit

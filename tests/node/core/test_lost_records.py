@@ -10,6 +10,7 @@ import trio
 
 from comity import __version__
 from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import feed_request
 from comity.node.core.lost_records import (
     MARGIN_S,
     WINDOW_S,
@@ -20,10 +21,9 @@ from comity.node.core.lost_records import (
     note_regained,
 )
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.pulling import feed_request
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.facts.intent_status import standing_of
-from comity.node.store.notes import Loss
+from comity.node.derived_state.intent_status import standing_of
+from comity.node.store.state_rows import Loss
 from comity.node.views.node_state import status
 from comity.protocol.exchange.frames import (
     FeedFrame,
@@ -34,8 +34,8 @@ from comity.protocol.exchange.frames import (
     decode_request,
     encode_frame,
 )
-from comity.protocol.writing.identifiers import sha256
-from comity.protocol.writing.kinds import KINDS
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import KINDS
 from memory_network import MemoryNetwork
 from memory_store import MemoryStore
 from nodes import Inline, RunningNode, TrioClock, running, still, until

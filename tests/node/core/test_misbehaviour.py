@@ -12,16 +12,16 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.accuser import PROOFS_OF_RULE_MAX
-from comity.node.client.forms import ActuationForm, StartForm, StepAnswer
+from comity.attestation.state_machines.accuser import PROOFS_OF_RULE_MAX
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ActuationForm, StartForm, StepAnswer
 from comity.node.core.batches import in_frames
 from comity.node.core.core import CoalitionCore
 from comity.node.core.peer_requests import answer_peer
-from comity.node.facts import versions
-from comity.node.facts.permit_use import is_spoken_against
+from comity.node.derived_state import versions
+from comity.node.derived_state.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
-from comity.node.intents.work import actuations, starts
+from comity.node.intents.execution import materializations, starts
 from comity.node.views import node_state as views
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.exchange.frames import (
@@ -33,8 +33,8 @@ from comity.protocol.exchange.frames import (
     encode_frame,
 )
 from comity.protocol.limits import FRAME_BYTES_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, still, until
 from stepping import step, submit
@@ -264,7 +264,7 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
             media_type="text/csv",
         )
         monkeypatch.setattr(MemoryStore, "batch", watched)
-        await north.service.call(lambda: actuations.actuate(north.core, form))
+        await north.service.call(lambda: materializations.actuate(north.core, form))
         (head,) = north.store.heads(f"{NORTH}/plain/a")
         assert any(head.actuation in ids for ids in durably)
 

@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 from api_calls import equip
 from comity.attestation.logs.notes import parse_note, parse_verifier
 from comity.gossip.no_peers import NoPeers
-from comity.node.client.audit_forms import AuditClient
-from comity.node.home.config import read_config
+from comity.node.client.audit_client import AuditClient
+from comity.node.node_dir.config import read_config
 from comity.node.store.queries import Store
 from comity.protocol.bodies.control_changes import control_subject
 from comity.protocol.bodies.execution import Observation

@@ -7,8 +7,8 @@ import trio
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import requester
-from comity.node.client.forms import OutputForm
+from comity.attestation.state_machines import requester
+from comity.node.client.step_schemas import OutputForm
 from comity.node.intents.deciding import decisions
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import intents_and_decisions

@@ -13,8 +13,8 @@ from comity.node.core.identity import Identity
 from comity.node.core.peers import ended_peers, former_peers, peers_from
 from comity.protocol.bodies.governance import NodeCertificate
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from core_callbacks import DENY_ALL
 from manual_clock import ManualClock
 from memory_store import MemoryStore

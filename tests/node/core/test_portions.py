@@ -12,15 +12,15 @@ import trio.testing
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.batches import PORTION_RECORDS_MAX
 from comity.node.core.core import CoalitionCore
+from comity.node.core.feed_cursors import close_page, read_up_to
 from comity.node.core.identity import Identity
 from comity.node.core.peer_requests import answer_peer
-from comity.node.core.pulling import close_page, read_up_to
 from comity.node.core.service import Service
 from comity.node.store.rows import Cursor
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.errors import DecodeError
 from comity.protocol.exchange.frames import AskFrame, FeedFrame, OfferFrame, PageFrame, encode_frame
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from manual_clock import ManualClock
 from memory_store import MemoryStore
 from world import BOARD, ENGINES, NORTH, SOUTH, START, World

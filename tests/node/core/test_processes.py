@@ -13,7 +13,7 @@ from comity.node.client import (
     NodeClient,
     StepAnswer,
 )
-from comity.node.home.keystore import companion
+from comity.node.node_dir.keystore import companion
 from command_line import comity
 from organizations import END_S, Organization, founded_organizations
 from waiting import Wait

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.forms import InputForm, ReadForm, StepForm
+from comity.node.client.step_schemas import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
-from comity.node.facts import automation_credentials, published_assets, record_lookup
+from comity.node.derived_state import automation_credentials, published_assets, record_lookup
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
-from comity.node.intents.work import reads
+from comity.node.intents.execution import reads
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from older_stores import make_older
 from versions_made import asked, make
@@ -198,6 +198,6 @@ def _with_previous(record: Any, previous: bytes) -> Any:
     import msgspec
 
     from comity.attestation.authority.authoring import NO_SALT
-    from comity.protocol.writing.body_decoding import decode_body
+    from comity.protocol.serialization.body_decoding import decode_body
 
     return msgspec.structs.replace(decode_body(record), previous=previous, salt=NO_SALT)

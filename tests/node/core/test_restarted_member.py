@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
-from comity.attestation.machines.requester import HURRIES_MAX
-from comity.node.client.forms import ActuationForm, StartForm, StepForm
+from comity.attestation.state_machines.requester import HURRIES_MAX
+from comity.node.client.step_schemas import ActuationForm, StartForm, StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.work import actuations, starts
+from comity.node.intents.execution import materializations, starts
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import RunningNode, running, until
 from stepping import defaults, step
@@ -91,7 +91,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(autojump_clock,
     await until(lambda: standing(north, intent) == "permitted")
     started = await north.service.call(lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a")))
     made = ActuationForm(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
-    await north.service.call(lambda: actuations.actuate(north.core, made))
+    await north.service.call(lambda: materializations.actuate(north.core, made))
     if kept:
         # North's next step rests on it, so South sees it with the ask.
         after = await submit(north, world, step("plain/b", "plain/a"))

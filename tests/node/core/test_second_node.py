@@ -11,8 +11,8 @@ import pytest
 from api_calls import submit_record
 from audited import run, until
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.founding import certify
-from comity.node.home.home import ORGANIZATION_KEY
+from comity.node.coalition.epoch_signing import certify
+from comity.node.node_dir.node_directory import ORGANIZATION_KEY
 from houses import RunningHouse, card_of, found, hand_of, inhabited, short_folder
 from world import NORTH, SOUTH, key
 

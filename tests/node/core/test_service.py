@@ -8,16 +8,16 @@ import msgspec
 import pytest
 import trio
 
-from comity.attestation.machines.supporting_records import certificate_records
-from comity.node.client.forms import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
+from comity.attestation.state_machines.supporting_records import certificate_records
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
 from comity.node.core.service import PULL_EVERY_S
-from comity.node.facts import published_assets
+from comity.node.derived_state import published_assets
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
-from comity.node.intents.work import reads, sidecars, starts
+from comity.node.intents.execution import reads, sidecars, starts
 from comity.protocol.exchange.frames import AskFrame, OfferFrame, ProblemFrame, decode_answer, encode_frame
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import running, until
 from stepping import make, step, submit
 from world import BOARD, COLUMNS, INSTITUTE, NEEDED, NORTH, SOUTH, World

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from comity.attestation.authority.verification import verify
-from comity.attestation.machines import holdings as holdings_module
 from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines import record_set as holdings_module
 from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from nodes import running, until
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, World
 

@@ -8,14 +8,14 @@ import pytest
 
 from comity.attestation.authority import verification
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.voter import AskArrived
+from comity.attestation.state_machines.voter import AskArrived
 from comity.node.core import verified_feed
 from comity.protocol.bodies.execution import Ask, ScopeEpoch
 from comity.protocol.bodies.governance import PublicKey
 from comity.protocol.bodies.outcome import Mode
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from nodes import still
 from world import NORTH, SOUTH, START, World

@@ -16,9 +16,9 @@ from api_calls import equip
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.logs.notes import checkpoint_of, parse_note
 from comity.attestation.logs.witness import parse_request
-from comity.node.client.audit_forms import AuditClient
+from comity.node.client.audit_client import AuditClient
 from comity.node.core import service, witnessing
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.store.queries import Store
 from comity.protocol.exchange.frames import CosignFrame, decode_request
 from houses import EarlierClock, LocalTransport, RunningHouse, Street, found, street

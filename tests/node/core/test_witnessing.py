@@ -10,7 +10,7 @@ from api_calls import equip, make, step, submit
 from audited import CONTEXT
 from comity.attestation.logs.notes import checkpoint_of, parse_note, parse_verifier
 from comity.attestation.logs.tree import GrowingTree
-from comity.node.client.audit_forms import AuditClient
+from comity.node.client.audit_client import AuditClient
 from houses import DEADLINE_S, found, inhabited
 from older_stores import sql
 from world import NORTH, SOUTH

@@ -20,7 +20,7 @@ import pytest
 
 from comity.node.cli.running.dev import say_real_stores
 from comity.node.cli.terminal.output import Console
-from comity.node.home.home import SOCKET_BYTES_MAX
+from comity.node.node_dir.node_directory import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
 from command_line import comity
 from houses import environment

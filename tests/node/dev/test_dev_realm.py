@@ -10,10 +10,10 @@ import trio
 
 from api_calls import equip, make, solo, step, submit
 from comity.node.client import NotPermittedError, ReadForm, StepAnswer
+from comity.node.dev import coalition_setup as dev_founding
 from comity.node.dev import folder as dev
-from comity.node.dev import founding as dev_founding
 from comity.node.dev.folder import REALM, REFUSED, DevFolder
-from comity.protocol.writing.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 from houses import RunningHouse, short_folder, street
 
 pytestmark = pytest.mark.slow_file

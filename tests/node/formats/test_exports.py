@@ -24,10 +24,10 @@ from structlog.testing import capture_logs
 
 from api_calls import equip, step, submit
 from comity.node.client import ActuationForm, StartForm
-from comity.node.formats.facts import file_digest
+from comity.node.formats.lineage_data import file_digest
 from comity.protocol.bodies.execution import Content
 from comity.protocol.exchange.bundle import decode_bundle
-from comity.protocol.writing.envelope import PAYLOAD_TYPE, record_id
+from comity.protocol.serialization.envelope import PAYLOAD_TYPE, record_id
 from command_line import comity
 from houses import RunningHouse, found, inhabited, short_folder
 from world import NORTH, SOUTH

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.home.address import dial_address, listen_address
-from comity.node.home.config import (
+from comity.node.node_dir.address import dial_address, listen_address
+from comity.node.node_dir.config import (
     CONFIG_BYTES_MAX,
     Config,
     NamedWitness,
@@ -22,7 +22,7 @@ from comity.node.home.config import (
     write_config,
 )
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import parse_toml
+from comity.protocol.serialization.toml_document import parse_toml
 
 MEMBER, NODE = "clinic-north.example", "spiffe://clinic-north.example/node/n1"
 SOUTH, BOARD = "spiffe://clinic-south.example/node/n1", "spiffe://board.example/node/n1"

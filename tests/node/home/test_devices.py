@@ -11,9 +11,9 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
-from comity.node.home.home import Home
-from comity.node.home.keystore import load_holder_key, load_public
-from comity.node.home.signing_devices import Device
+from comity.node.node_dir.keystore import load_holder_key, load_public
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.signing_devices import Device
 from comity.protocol.bodies.governance import Suspension
 from comity.protocol.errors import ConfigError, DeviceError
 from command_line import comity
@@ -136,7 +136,7 @@ def test_a_command_that_hangs_is_ended_with_its_children(
     os.mkfifo(pipe)
     (service.place / "sign").write_text(f"tail -f /dev/null > {pipe}; true")
     monkeypatch.setenv("COMITY_KEY_TIMEOUT_S", "1")
-    monkeypatch.setattr("comity.node.home.signing_devices.SLOW_S", 0)
+    monkeypatch.setattr("comity.node.node_dir.signing_devices.SLOW_S", 0)
     with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as held:  # noqa: PTH123
         with pytest.raises(DeviceError, match="timed out after 1 s"):
             Device(service.address).sign(MESSAGE)

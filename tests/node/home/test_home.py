@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, SOCKET_BYTES_MAX, Home, find_home
 from comity.node.maintenance.backup import restoring
+from comity.node.node_dir.node_directory import NODE_KEY, ORGANIZATION_KEY, SOCKET_BYTES_MAX, Home, find_home
 from comity.protocol.errors import ConfigError
 
 

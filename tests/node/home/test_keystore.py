@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from comity.attestation.authority.signing import SigningKey, verify_signature
-from comity.node.home.keystore import (
+from comity.node.node_dir.keystore import (
     companion,
     create_key,
     is_encrypted,

@@ -16,16 +16,16 @@ import trio
 
 from comity.gossip import http_proxy
 from comity.gossip.addresses import parse_address
-from comity.gossip.guests import VisitError, guest_key
 from comity.gossip.http_proxy import Connect, ProxyError
-from comity.gossip.libp2p_guests import visit
+from comity.gossip.invitees import VisitError, guest_key
+from comity.gossip.libp2p_invitees import visit
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer
 from comity.node.clock import SystemClock
-from comity.node.home.config import Config, format_config, read_config, write_config
-from comity.node.home.peer_proxy import connector
-from comity.node.home.private_files import write_file
 from comity.node.maintenance.doctor import examine
+from comity.node.node_dir.config import Config, format_config, read_config, write_config
+from comity.node.node_dir.peer_proxy import connector
+from comity.node.node_dir.private_files import write_file
 from comity.node.run import libp2p_transport
 from comity.protocol.errors import ConfigError
 from houses import FOUR, found, street

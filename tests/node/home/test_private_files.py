@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.private_files import OWNER_ONLY, PUBLIC, read_file, write_file
+from comity.node.node_dir.private_files import OWNER_ONLY, PUBLIC, read_file, write_file
 from comity.protocol.errors import ConfigError
 
 
@@ -51,7 +51,7 @@ def test_reading_is_bounded_and_waits_for_nobody(tmp_path: Path) -> None:
 DYING = """
 import os, signal, sys
 from pathlib import Path
-from comity.node.home import private_files
+from comity.node.node_dir import private_files
 
 path, calls = Path(sys.argv[1]), 0
 

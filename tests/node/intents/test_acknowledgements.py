@@ -8,17 +8,17 @@ import pytest
 import trio
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines import acknowledgement_index as acknowledged_module
-from comity.attestation.machines.acknowledger import acknowledge, acknowledging_members
+from comity.attestation.state_machines import acknowledgement_index as acknowledged_module
+from comity.attestation.state_machines.acknowledger import acknowledge, acknowledging_members
+from comity.node.client.list_filters import Selection
 from comity.node.client.problems import Refused
-from comity.node.client.selections import Selection
-from comity.node.facts import record_lookup, revocations
+from comity.node.derived_state import record_lookup, revocations
 from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry
 from comity.protocol.bodies.governance import Acknowledgement
 from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX, SUBJECTS_MAX
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.verified import VerifiedRecord
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import BOARD, INSTITUTE, NORTH, SOUTH, START, YEAR, World

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from comity.node.client.forms import CheckForm, TermForm, VerificationForm
+from comity.node.client.step_schemas import CheckForm, TermForm, VerificationForm
 from comity.node.intents.deciding import explanations
-from comity.node.intents.work import verifications
+from comity.node.intents.execution import verifications
 from nodes import RunningNode, running, until
 from stepping import defaults, step
 from versions_made import asked, make

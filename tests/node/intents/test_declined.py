@@ -11,9 +11,9 @@ import trio
 
 from audited import run
 from comity.node.client import LaunchedStep, LaunchForm, NodeClient, OutputForm, StandingsForm
-from comity.node.signing import asking
-from comity.node.signing.hand import Hand, now
-from comity.protocol.writing.envelope import SignedRecord
+from comity.node.signing import approvals_and_tickets
+from comity.node.signing.context import Hand, now
+from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse
 from page_visits import CONTEXT, OFFICER, ask_for_pooled, pair
@@ -215,7 +215,7 @@ async def test_an_approval_that_does_not_count_takes_nothing_off_the_list(place,
 async def test_a_reason_dated_ahead_hides_none_that_comes_after_it(place, monkeypatch, south, asked):
     words = ("approve", asked.intent, *await approver(south, place, "one"), "--yes", "--decline")
     with monkeypatch.context() as ahead:
-        ahead.setattr(asking, "now", lambda: now() + 100_000)
+        ahead.setattr(approvals_and_tickets, "now", lambda: now() + 100_000)
         await run(south, *words, "of tomorrow", status=1)
     await run(south, *words, "of today")
     assert [row["reason"] for row in (await intent(south, asked.intent))["declined"]] == ["of today"]
@@ -226,17 +226,17 @@ async def test_an_approval_that_is_taken_back_revives_no_older_decline(place, mo
     officer = await approver(south, place, "one")
     words = ("approve", asked.intent, *officer, "--yes")
     with monkeypatch.context() as earlier:
-        earlier.setattr(asking, "now", lambda: now() - 9_000)
+        earlier.setattr(approvals_and_tickets, "now", lambda: now() - 9_000)
         await run(south, *words, "--decline", "no")
         # It has ended when it is given: so the intent stays open.
-        earlier.setattr(asking, "now", lambda: now() - 8_000)
+        earlier.setattr(approvals_and_tickets, "now", lambda: now() - 8_000)
         said = await run(south, *words, "--hours", "1", "--json", status=1)
     assert (await intent(south, asked.intent))["declined"] == []
 
     def taken_back() -> SignedRecord:
         hand = Hand.of(south.home.path, None)
         holder = hand.holder(place / "one.pem", hand.credential(str(officer[3])))
-        return asking.withdrawal(holder, said.json["approval"])
+        return approvals_and_tickets.withdrawal(holder, said.json["approval"])
 
     back = await trio.to_thread.run_sync(taken_back)
     await south.ask(lambda client: client.submit_record(back.encoded()), "operator")

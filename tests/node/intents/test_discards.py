@@ -22,7 +22,7 @@ from comity.node.client import (
     StepAnswer,
     TermForm,
 )
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import RunningHouse
 from world import NORTH

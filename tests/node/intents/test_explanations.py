@@ -8,11 +8,11 @@ from random import Random
 import pytest
 from rich.console import Console
 
-from comity.attestation.judgement.case import Case, Fault
-from comity.attestation.judgement.lifting_needs import Explanation, explain
-from comity.node.cli.decisions.intent_words import say_explained
-from comity.node.client.forms import InputForm, OutputForm
+from comity.attestation.evaluation.evaluation_context import Case, Fault
+from comity.attestation.evaluation.unblocking_needs import Explanation, explain
+from comity.node.cli.decisions.intent_output import say_explained
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import InputForm, OutputForm
 from comity.node.intents.deciding import explanations
 from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
 from comity.node.intents.drafting.drafts import draft, is_governed

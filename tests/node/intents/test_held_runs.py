@@ -29,15 +29,15 @@ from comity.node.client import (
     TermForm,
     WithdrawalForm,
 )
-from comity.node.facts.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
-from comity.node.facts.held_run_signers import signable
+from comity.node.derived_state.held_run_lookup import UNHEARD_S_MAX, HeldRun, held_runs
+from comity.node.derived_state.held_run_signers import signable
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.runs.held_run_updates import remember, standing_of
 from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_at_scrape
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, inhabited
 from nodes import still

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client.selections import Selection
+from comity.node.client.list_filters import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.notify.change_polling import NEWEST, stamp
-from comity.node.page import views as page_views
 from comity.node.views import api_listings, intents_and_decisions, paging
+from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import Revocation
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from world import FOUR, NORTH, SOUTH, START, Organization, World
 

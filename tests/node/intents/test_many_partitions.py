@@ -10,14 +10,14 @@ import pytest
 
 from comity.node.client import OutputForm
 from comity.node.client.problems import Refused
-from comity.node.facts.assets import asset_id
+from comity.node.derived_state.assets import asset_id
 from comity.node.intents.drafting.drafts import draft
 from comity.node.store.head_names import PREVIEWS, filed_as
 from comity.node.store.queries import Store
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, Item
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from stepping import defaults, step
 from world import INSTITUTE, World

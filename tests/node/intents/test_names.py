@@ -12,11 +12,11 @@ import trio
 from api_calls import solo, step, submit
 from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
 from comity.node.client.problems import Refused
-from comity.node.facts.record_limits import require_bounds
+from comity.node.derived_state.record_limits import require_bounds
 from comity.node.messages.escaping import visible
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.identifiers import sha256
 from command_line import comity
 from world import NORTH, World
 

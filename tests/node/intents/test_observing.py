@@ -16,9 +16,9 @@ from rich.console import Console
 import stepping
 from comity.node.cli.rules.audit_mode import say_report
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
-from comity.node.client.forms import InputForm, OutputForm, StepForm
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
 from comity.node.intents.deciding.decisions import submit
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import is_observed
@@ -28,7 +28,7 @@ from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submi
 from comity.node.views.audit_mode_report import _class_has_holder, report
 from comity.node.views.uses import Period, uses
 from comity.protocol.bodies.governance import AuthorityClass, Policy
-from comity.protocol.writing.identifiers import pattern_matches, sha256
+from comity.protocol.serialization.identifiers import pattern_matches, sha256
 from memory_network import MemoryNetwork
 from nodes import RunningNode, TrioClock, still
 from world import FOUR, NORTH, RULES, World, policy_body, taxonomy_body

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import Author
-from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import InputForm, OutputForm, StepForm
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import columns_made, draft, missing_inputs
 from comity.node.views.why import why
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from memory_network import MemoryNetwork
 from next_epochs import successor
 from nodes import RunningNode, TrioClock

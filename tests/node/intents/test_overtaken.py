@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 
-from comity.node.client.forms import CheckForm, OutputForm
-from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.facts import step_answers
+from comity.node.client.launch_schemas import LaunchedStep, LaunchForm
+from comity.node.client.step_schemas import CheckForm, OutputForm
+from comity.node.derived_state import step_responses
 from comity.node.intents.deciding import decisions
+from comity.node.intents.execution import verifications
 from comity.node.intents.runs import held_run_updates
 from comity.node.intents.runs.held_run_updates import WAITED_FOR_S, withdraw_overtaken
-from comity.node.intents.work import verifications
 from comity.node.store.rows import Head
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import INSTITUTE, START, World
@@ -49,8 +49,8 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(autojump_c
         # A held run is asked for anew by its queue, and a program may still wait for the late one.
         assert await withdrawn(node) == [asked.intent]
         assert standing(node, late.intent) == standing(node, held.intent) == "deferred"
-        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [step_answers.WITHDRAWN]
-        assert step_answers.WITHDRAWN.message == "the intent was revoked"
+        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [step_responses.WITHDRAWN]
+        assert step_responses.WITHDRAWN.message == "the intent was revoked"
         assert await withdrawn(node) == []
 
 

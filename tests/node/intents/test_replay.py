@@ -25,14 +25,14 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
-from comity.node.client.forms import ContextForm
-from comity.node.client.launch_forms import continuation_of
-from comity.node.home.keystore import companion, create_key
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.client.launch_schemas import continuation_of
+from comity.node.client.step_schemas import ContextForm
+from comity.node.node_dir.keystore import companion, create_key
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.signing.context import now
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.node.signing.hand import now
 from comity.protocol.bodies.execution import Observation
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited, street
 from world import NORTH, SOUTH
 

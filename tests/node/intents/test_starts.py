@@ -23,14 +23,14 @@ from comity.node.client import (
     StartForm,
     StepAnswer,
 )
-from comity.node.client.forms import STARTED_TOGETHER_MAX
-from comity.node.client.governance_forms import EVERYBODY
-from comity.node.coalition import founding
-from comity.node.intents.work.sidecars import ITEMS_REPEATED
-from comity.protocol.deciding.editions import Edition
+from comity.node.client.governance_schemas import EVERYBODY
+from comity.node.client.step_schemas import STARTED_TOGETHER_MAX
+from comity.node.coalition import epoch_signing
+from comity.node.intents.execution.sidecars import ITEMS_REPEATED
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sidecar import decode_sidecar
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, inhabited
 from world import NORTH
 
@@ -79,8 +79,8 @@ async def test_members_of_the_first_edition_get_a_start_for_each_partition(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, vectors = engine_id(Edition.FIRST), vectors_digest(Edition.FIRST)
-    monkeypatch.setattr(founding, "engine_id", lambda _: old)
-    monkeypatch.setattr(founding, "vectors_digest", lambda _: vectors)
+    monkeypatch.setattr(epoch_signing, "engine_id", lambda _: old)
+    monkeypatch.setattr(epoch_signing, "vectors_digest", lambda _: vectors)
     async with solo(place) as house:
         begun = await start(house, await asked(house), *DAYS)
         assert len({each.start for each in (begun, *begun.also)}) == len(DAYS)

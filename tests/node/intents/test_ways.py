@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import stepping
-from comity.attestation.machines.supporting_records import certificate_records
-from comity.node.client.forms import (
+from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import (
     ActuationForm,
     DiscardForm,
     OutputForm,
@@ -25,22 +26,21 @@ from comity.node.client.forms import (
     VerificationForm,
     WayTried,
 )
-from comity.node.client.problems import Refused
 from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
-from comity.node.facts.step_answers import way_sentence
+from comity.node.derived_state.step_responses import way_sentence
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting import credentials_and_tickets
 from comity.node.intents.drafting.execution_modes import _choice, ways_that_serve
 from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.intents.work import actuations, starts, verifications
+from comity.node.intents.execution import materializations, starts, verifications
 from comity.node.signing.step_options import StepOptions, step_form
 from comity.node.views import intents_and_decisions
 from comity.node.views.invalidated_versions import own_wrong
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.deciding.execution_modes import APART, WAYS, least_harmful_first, realm_of, way_in
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.execution_modes import APART, WAYS, least_harmful_first, realm_of, way_in
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from world import FOUR, INSTITUTE, NORTH, RULES, SOUTH, World, policy_body
 
@@ -91,7 +91,7 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> 
     said = ActuationForm(
         answer.intent, started.start, output.asset, sha256(content).hex(), len(content), "text/csv"
     )
-    done = await node.service.call(lambda: actuations.actuate(node.core, said))
+    done = await node.service.call(lambda: materializations.actuate(node.core, said))
     return bytes.fromhex(done.actuation)
 
 
@@ -173,7 +173,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
         started = starts.start(north.core, StartForm(answer.intent, output.asset))
         digest = sha256(b"x").hex()
         with pytest.raises(Refused, match="cannot commit a version"):
-            actuations.actuate(
+            materializations.actuate(
                 north.core, ActuationForm(answer.intent, started.start, output.asset, digest, 1, "text/csv")
             )
         ended = DiscardForm(
@@ -186,7 +186,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump_clock) -
             [TermForm("dry_run")],
             passed=True,
         )
-        said = actuations.discard(north.core, ended)
+        said = materializations.discard(north.core, ended)
         staged = north.core.holdings.get(bytes.fromhex(said.actuation))
         verified = north.core.holdings.get(bytes.fromhex(said.verification))
         assert staged is not None

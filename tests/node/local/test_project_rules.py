@@ -11,9 +11,9 @@ from comity.gossip.no_peers import NoPeers
 from comity.node.client import NodeClient
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
-from comity.node.local.project_rules import bring_into_force
+from comity.node.local_node.project_rules import bring_into_force
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import read_home_contents, run_node
 from comity.protocol.errors import ConfigError
 from houses import short_folder

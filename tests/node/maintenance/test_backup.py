@@ -19,10 +19,10 @@ from typing import Any
 
 import pytest
 
-from comity.node.home.config import format_config, read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.keystore import create_key, load_key
 from comity.node.maintenance import backup as backups
+from comity.node.node_dir.config import format_config, read_config, write_config
+from comity.node.node_dir.keystore import create_key, load_key
+from comity.node.node_dir.node_directory import Home
 from comity.node.store.queries import Store
 from comity.protocol.errors import ConfigError, StoreError
 from command_line import comity

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.home.home import Home
 from comity.node.maintenance.config_check import check_home
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 from command_line import Said, comity
 from houses import short_folder

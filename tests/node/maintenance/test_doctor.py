@@ -23,16 +23,16 @@ from comity.node.client import NodeClient
 from comity.node.client.audit_mode_file import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import NODE_KEY, Home, write_observed
-from comity.node.maintenance import doctor_home, doctor_machine
+from comity.node.maintenance import doctor_machine, doctor_node_dir
 from comity.node.maintenance.doctor import examine
 from comity.node.maintenance.doctor_findings import CHECKS, DoctorFinding, Examination
 from comity.node.maintenance.doctor_node import epoch, quorum
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import NODE_KEY, Home, write_observed
 from comity.node.signing.credentials import sign_revocation
-from comity.node.signing.publications import owner_policy_record
+from comity.node.signing.owner_records import owner_policy_record
 from comity.node.store.queries import Store
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from command_line import comity, problem_of
 from houses import found, hand_of, inhabited, make_member
 from manual_clock import ManualClock
@@ -302,7 +302,7 @@ def test_a_clock_before_the_first_epoch(home: Home) -> None:
 
 
 def test_a_release_whose_engine_is_not_accepted(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor_home, "ENGINES", {bytes(32): Edition.SECOND})
+    monkeypatch.setattr(doctor_node_dir, "ENGINES", {bytes(32): Edition.SECOND})
     assert the(looked(home), "engine").verdict == "wrong"
 
 
@@ -619,5 +619,5 @@ def test_folders_that_cannot_be_read_are_quoted(place: Path, monkeypatch: pytest
     findings = doctor_machine.disk(examined)
     examined.home.path.mkdir()
     monkeypatch.setattr(os, "access", lambda *_: False)
-    findings += doctor_home.home(examined)
+    findings += doctor_node_dir.home(examined)
     assert [finding.command.endswith("/a b'") for finding in findings] == [True, True]

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from comity.node.clock import SystemClock
-from comity.node.home.config import Config
-from comity.node.home.home import Home
 from comity.node.maintenance.doctor_findings import Examination
-from comity.node.maintenance.doctor_page import page
+from comity.node.maintenance.doctor_web_ui import page
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
 from proxies import proxy, secure, serving, through
 from world import NORTH
 

@@ -9,7 +9,7 @@ import pytest
 
 from api_calls import SOLO
 from comity.node.client import NodeClient
-from comity.node.client.governance_forms import DecisionTrialAnswer, OutdatedAsset
+from comity.node.client.governance_schemas import DecisionTrialAnswer, OutdatedAsset
 from comity.node.clock import SystemClock
 from comity.node.coalition.coalition_file import read_coalition
 from comity.node.maintenance import doctor_node

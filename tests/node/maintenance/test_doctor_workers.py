@@ -16,15 +16,15 @@ import pytest
 
 from api_calls import SOLO
 from comity.node.clock import SystemClock
-from comity.node.home.address import host_and_port
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.worker_certificates import server_files
-from comity.node.home.worker_tokens import issue, list_tokens
 from comity.node.maintenance.config_check import check_home
 from comity.node.maintenance.doctor import examine
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination
 from comity.node.maintenance.doctor_workers import PROCESSES, separation, workers
+from comity.node.node_dir.address import host_and_port
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.worker_certificates import server_files
+from comity.node.node_dir.worker_tokens import issue, list_tokens
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import found

@@ -1,4 +1,4 @@
-"""A backup, a restore, a pruning, a new key and a withdrawal do to a home what `comity.node.fates` declares."""
+"""A backup, a restore, a pruning, a new key and a withdrawal do to a home what `comity.node.retention_rules` declares."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ import command_line
 import warehouse_clinic
 from agents import agent, serving
 from comity.node.clock import SystemClock
-from comity.node.fates import FILES, TABLES, fate_of
-from comity.node.home.home import Home, SubPath
 from comity.node.maintenance.pruning_plan import carry_out, open_store, plan
-from comity.node.stopped import stopped_node
+from comity.node.node_dir.node_directory import Home, SubPath
+from comity.node.offline_signing import stopped_node
+from comity.node.retention_rules import FILES, TABLES, fate_of
 from comity.node.store.queries import Store
 from home_contents import files_in, tables_in, without_fate
 from older_stores import sql
@@ -105,7 +105,7 @@ def holding(home: Path) -> set[str]:
 @pytest.fixture(scope="module")
 def used() -> Iterator[Used]:
     with studies() as here, pytest.MonkeyPatch.context() as patched:
-        patched.setattr("comity.node.upkeep.FOLLOW_EVERY_S", 0.5)
+        patched.setattr("comity.node.periodic_tasks.FOLLOW_EVERY_S", 0.5)
         north, institute = serving(here, NORTH), here.member(INSTITUTE)
         here.found("home", [north], policy({"*/**": "internal"}), RULES)
         here.found("study", [north, institute], IN_STUDY)

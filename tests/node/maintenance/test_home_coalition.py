@@ -12,16 +12,16 @@ from audited import run
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.founding import certify, epoch_of
+from comity.node.coalition.epoch_signing import certify, epoch_of
+from comity.node.coalition.file_verification import require_joinable, verified
 from comity.node.coalition.next_epoch_drafts import ballot_key_of, draft_successor
-from comity.node.coalition.verifying import require_joinable, verified
-from comity.node.home.home import Home
-from comity.node.maintenance.home_coalition import (
+from comity.node.maintenance.coalition_file_sync import (
     GovernanceRecords,
     bring_up_to_date,
     continued,
     keep_coalition,
 )
+from comity.node.node_dir.node_directory import Home
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import DEADLINE_S, card_of, found, hand_of, inhabited, make_member, sign

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from comity.node.coalition.cards import read_card
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
 from comity.node.maintenance.own_address import listen_for, set_address
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from command_line import comity
 from houses import short_folder
 from ports import free_ports

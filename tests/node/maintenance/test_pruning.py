@@ -11,14 +11,14 @@ import pytest
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import Roots
-from comity.attestation.machines.releasing import release
+from comity.attestation.state_machines.releases import release
 from comity.node.core.core import CoalitionCore
 from comity.node.maintenance.pruning_plan import Plan, carry_out, open_store, plan
 from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
 from comity.node.views.uses import Period, uses
 from comity.protocol.bodies.execution import Item, ItemClass
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from command_line import comity
 from houses import found
 from nodes import still

@@ -15,21 +15,21 @@ import trio
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine_ids import ENGINES
-from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.nodes_in_force import nodes_of_members
+from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.attestation.state_machines.record_set import Holdings
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card, write_card
-from comity.node.coalition.founding import certify
-from comity.node.home.home import Home
-from comity.node.home.keystore import create_key, load_key, load_public
+from comity.node.coalition.epoch_signing import certify
 from comity.node.maintenance.lost_keys import replace_key
+from comity.node.node_dir.keystore import create_key, load_key, load_public
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import read_home_contents
-from comity.node.signing.hand import credential_body, now
+from comity.node.signing.context import credential_body, now
 from comity.node.store.queries import Store
 from comity.protocol.bodies.governance import Credential, PublicKey
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.envelope import SignedRecord, assemble
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, assemble
 from command_line import comity
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited, short_folder
 from waiting import Wait

@@ -13,9 +13,9 @@ import typer.main
 from typer.testing import CliRunner
 
 from comity.node.cli.app import app
-from comity.node.messages import catalogue as cause_pages
-from comity.node.messages.catalogue import FAMILIES, CausePage, near, page_for, pages
-from comity.node.messages.sentences import example_of
+from comity.node.messages import catalog as cause_pages
+from comity.node.messages.catalog import FAMILIES, CausePage, near, page_for, pages
+from comity.node.messages.reason_text import example_of
 from command_line import comity, problem_of
 from manual.reference import causes
 from manual.reference.causes import IN_TEXT, MET, SPEC, TITLES, spec_text, specification

@@ -10,15 +10,15 @@ import msgspec
 import pytest
 
 from comity.node.api import operations
-from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import OutputForm, StepForm
 from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.intents.drafting.drafts import case_of, draft
 from comity.node.messages.validation_errors import misfit
 from comity.node.signing.credentials import CredentialOptions, _body
 from comity.protocol.bodies.execution import Content
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.writing.encoding import decode, encode
+from comity.protocol.serialization.encoding import decode, encode
 from nodes import still
 from world import NORTH, World, key
 

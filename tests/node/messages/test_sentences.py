@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.client.forms import TermForm
-from comity.node.messages.catalogue import page_for, pages
-from comity.node.messages.remedies import completed
-from comity.node.messages.sentences import (
+from comity.node.client.step_schemas import TermForm
+from comity.node.messages.catalog import page_for, pages
+from comity.node.messages.coded_reasons import cause_form
+from comity.node.messages.reason_text import (
     cause_sentence,
     deed_for,
     need_sentence,
@@ -22,7 +22,7 @@ from comity.node.messages.sentences import (
     spelled,
     with_columns,
 )
-from comity.node.messages.terms import cause_form
+from comity.node.messages.remedies import completed
 from comity.protocol.bodies.outcome import Cause
 
 ROOT = Path(__file__).resolve().parents[3]

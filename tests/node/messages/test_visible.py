@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from comity.node.cli import write_any_character
 from comity.node.cli.terminal.errors import fail
 from comity.node.cli.terminal.output import Console, print_json, table, warn
-from comity.node.client.forms import TermForm
+from comity.node.client.step_schemas import TermForm
 from comity.node.dev.processes import ProcessEndedError
 from comity.node.messages.escaping import is_visible, json_line, named, visible, visible_word
-from comity.node.messages.sentences import cause_sentence, spelled
+from comity.node.messages.reason_text import cause_sentence, spelled
 from comity.protocol.errors import ConfigError
 
 EVIL = "\x1b[2K\x1b[1A\x9b1mLevel: re-judged\r\n\u202eCOSIGNED\u2066\u200f\u2028\x7f\ue000\udc80"

@@ -19,10 +19,10 @@ import pytest
 import trio
 
 from api_calls import equip, found_wrong, make, step, submit, submit_record
-from comity.node.home.address import webhook_url
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
-from comity.node.home.keystore import create_key
+from comity.node.node_dir.address import webhook_url
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.keystore import create_key
+from comity.node.node_dir.node_directory import Home
 from comity.node.notify.change_polling import Watch
 from comity.node.notify.notifications import LOOK_AGAIN_S, REMEMBERED_MAX, IntentChanges, Situation
 from comity.node.notify.webhook import (
@@ -34,9 +34,9 @@ from comity.node.notify.webhook import (
     retry_after_s,
 )
 from comity.node.run import read_home_contents
-from comity.node.signing.asking import approval
+from comity.node.signing.approvals_and_tickets import approval
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.serialization.envelope import decode_record
 from houses import DEADLINE_S, found, hand_of, inhabited
 from page_visits import CONTEXT, issue, pooled, with_page
 from proxies import proxy, secure, through

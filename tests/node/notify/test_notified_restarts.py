@@ -6,8 +6,8 @@ import pytest
 import trio
 import trio.testing
 
-from comity.node.facts.intent_status import standing_of
-from comity.node.intents.deciding import filing as steps
+from comity.node.derived_state.intent_status import standing_of
+from comity.node.intents.deciding import intent_submission as steps
 from comity.node.notify.notifications import IntentChanges, changes_from_now, situation
 from comity.node.views.waiting_list import waiting
 from nodes import RunningNode, running, until
@@ -64,7 +64,7 @@ async def test_an_own_intent_that_ends_as_the_node_begins(
         for name in (SOUTH, BOARD):
             await nodes[name].stop()
         held = await submit(nodes[NORTH], world, step("plain/a"))
-        monkeypatch.setattr("comity.attestation.machines.requester.ASKS_PER_INTENT_MAX", 1)
+        monkeypatch.setattr("comity.attestation.state_machines.requester.ASKS_PER_INTENT_MAX", 1)
         north, teller = await restart(nodes, NORTH, nursery)
         assert news(north, teller) == [("decided", held.intent, "expired")]
         nursery.cancel_scope.cancel()

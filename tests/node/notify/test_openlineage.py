@@ -13,10 +13,10 @@ import trio
 
 from api_calls import CODE, equip, make, released, step, submit
 from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
-from comity.node.client.forms import DatasetForm, FailureForm
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
+from comity.node.client.step_schemas import DatasetForm, FailureForm
 from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from comity.node.run import read_home_contents
 from comity.protocol.bodies.engine_media_types import engine_type
 from comity.protocol.errors import ConfigError

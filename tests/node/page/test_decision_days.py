@@ -9,11 +9,11 @@ import trio.testing
 from msgspec.structs import replace
 
 from comity.node.core.core import CoalitionCore
-from comity.node.page import decision_days
-from comity.node.page.decision_days import DecisionDays
 from comity.node.store.rows import DAY_S
+from comity.node.web_ui import daily_decisions
+from comity.node.web_ui.daily_decisions import DecisionDays
 from comity.protocol.bodies.outcome import Mode
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from nodes import running
 from stepping import step, submit
 from world import NORTH, World
@@ -29,7 +29,7 @@ def told(days: DecisionDays, core: CoalitionCore) -> list[tuple[int, int]]:
 async def test_permits_for_a_part_are_counted_by_day(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decision_days, "READ_MAX", 4)
+    monkeypatch.setattr(daily_decisions, "READ_MAX", 4)
     world = World()
     async with running(world) as nodes:
         north = nodes[NORTH]

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from comity.attestation.machines.releasing import release
+from comity.attestation.state_machines.releases import release
 from comity.node.core.core import CoalitionCore
-from comity.node.page import overview
-from comity.node.page.overview import Overview
 from comity.node.store.rows import DAY_S
+from comity.node.web_ui import overview
+from comity.node.web_ui.overview import Overview
 from comity.protocol.bodies.execution import Actuation, Item, ItemClass, Start
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.body_decoding import decode_body
 from nodes import still
 from stories import crossing, permit_of, released, share
 from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World

@@ -17,9 +17,9 @@ from audited import run
 from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import NotPermittedError, StartForm
-from comity.node.home.keystore import create_key
-from comity.node.page.sessions import HOUR_S, HOURS, Sessions
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.node_dir.keystore import create_key
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
+from comity.node.web_ui.sessions import HOUR_S, HOURS, Sessions
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import Revocation
 from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
@@ -456,7 +456,7 @@ async def test_a_page_without_tls_says_where_it_is_safe(screen, alone):
 async def test_a_session_ends_and_says_so(place, monkeypatch, screen):
     clock, init = ManualClock(0), Sessions.__init__
     monkeypatch.setattr(Sessions, "__init__", lambda self, _, **more: init(self, clock.monotonic, **more))
-    monkeypatch.setattr("comity.node.page.events.BEAT_S", 0.2)
+    monkeypatch.setattr("comity.node.web_ui.events.BEAT_S", 0.2)
     async with pair(place) as houses:
         await enter(screen, houses[SOUTH])
         await screen.do(lambda page: page.locator("text=Nothing is waiting.").wait_for())
@@ -519,7 +519,7 @@ async def test_a_link_works_once_and_then_ends_no_session(place: Path, at: Brows
 
 async def test_the_end_of_a_session_leaves_a_newer_one(place, monkeypatch, screen):
     """Somebody comes in again in a second tab: the first goes on in that session, and in the next one."""
-    monkeypatch.setattr("comity.node.page.sessions.SESSIONS_MAX", 1)
+    monkeypatch.setattr("comity.node.web_ui.sessions.SESSIONS_MAX", 1)
 
     def come_in(page: Page, link: str) -> None:
         with page.expect_response("**/api/login"):

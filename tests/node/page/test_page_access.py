@@ -17,13 +17,13 @@ from playwright.sync_api import Page
 from api_calls import submit
 from browser import Browsers
 from comity.node.client.problems import Refused
-from comity.node.home.config import read_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
 from comity.node.notify.change_polling import STREAMS_MAX, Watch
-from comity.node.page.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN
-from comity.node.page.app import CONNECTIONS_MAX
-from comity.node.page.events import EventStream
-from comity.node.page.sessions import (
+from comity.node.web_ui.access import BODY_BYTES_MAX, BODY_TIMEOUT_S, LOGIN
+from comity.node.web_ui.app import CONNECTIONS_MAX
+from comity.node.web_ui.events import EventStream
+from comity.node.web_ui.sessions import (
     CODE_S,
     CODES_MAX,
     HOUR_S,

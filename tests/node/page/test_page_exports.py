@@ -6,7 +6,7 @@ import pytest
 
 from accessibility import PHONES, faults
 from api_calls import equip, make, step, submit
-from comity.node.client.export_forms import ReturnedColumns
+from comity.node.client.export_schemas import ReturnedColumns
 from comity.protocol.bodies.governance import AssetRule, Export
 from houses import found, inhabited
 from page_visits import enter, go, with_page

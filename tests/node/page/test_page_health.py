@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.home.worker_tokens import issue
-from comity.node.signing.hand import now
+from comity.node.node_dir.worker_tokens import issue
+from comity.node.signing.context import now
 from houses import found, inhabited
 from page_visits import enter, go, with_page
 from world import NORTH

@@ -27,12 +27,12 @@ from accessibility import faults
 from api_calls import equip
 from browser import Browsers
 from comity.node.client.problems import Refused
-from comity.node.home.config import GOOGLE, Config, read_config
-from comity.node.home.home import Home
-from comity.node.home.oidc_client import ANSWER_BYTES_MAX, Provider, ProviderError
-from comity.node.home.private_files import write_file
-from comity.node.page.login_flow import THREADS_MAX, TICKET_S, Logins
-from comity.node.page.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, Sessions
+from comity.node.node_dir.config import GOOGLE, Config, read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.oidc_client import ANSWER_BYTES_MAX, Provider, ProviderError
+from comity.node.node_dir.private_files import write_file
+from comity.node.web_ui.login_flow import THREADS_MAX, TICKET_S, Logins
+from comity.node.web_ui.sessions import HOUR_S, LOGINS_EACH_MAX, LOGINS_MAX, Session, Sessions
 from comity.protocol.errors import ConfigError
 from command_line import comity
 from houses import found, inhabited
@@ -373,7 +373,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
 ) -> None:
     """Behind the manual's nginx. The provider is another site, and states groups only in its user information."""
     mock_clock.rate = 1.0
-    monkeypatch.setattr("comity.node.page.events.BEAT_S", 0.2)
+    monkeypatch.setattr("comity.node.web_ui.events.BEAT_S", 0.2)
     page_port, port = free_ports(2)
     server = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/operate.md").read_text(), re.DOTALL)[0]
     server = server.replace("8410", str(page_port)).replace("listen 443", f"listen 127.0.0.1:{port}")

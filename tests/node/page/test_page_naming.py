@@ -19,11 +19,11 @@ from comity.node.client import (
     RunStanding,
     StandingsForm,
 )
-from comity.node.home.keystore import companion, create_key
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.node_dir.keystore import companion, create_key
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
 from comity.node.signing.credentials import CredentialOptions, sign_credential
-from comity.protocol.writing.envelope import decode_record
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import decode_record
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse, found, hand_of, inhabited
 from page_visits import CONTEXT, enter, issue, look_at, make_key, with_page
 from world import NORTH, RULES, policy_body

@@ -15,8 +15,8 @@ from playwright.sync_api import Page
 import comity
 from accessibility import PHONES, faults
 from api_calls import equip, make, step, submit
-from comity.node.home.home import Home
-from comity.node.page import reports
+from comity.node.node_dir.node_directory import Home
+from comity.node.web_ui import reports
 from comity.protocol.bodies.governance import AssetRule, Export
 from command_line import comity as command
 from houses import found, inhabited

@@ -14,8 +14,8 @@ from playwright.sync_api import Page
 from accessibility import ALL, PHONES, faults
 from api_calls import released, step, submit
 from browser import Browsers
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.home.keystore import create_key
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.node_dir.keystore import create_key
 from comity.protocol.exchange.sidecar import decode_sidecar
 from page_visits import CONTEXT, enter, issue, make_key, pair, pooled
 from world import NORTH, SOUTH

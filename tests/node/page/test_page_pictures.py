@@ -16,8 +16,8 @@ from playwright.sync_api import Page
 from api_calls import equip, make, released, step, submit
 from browser import Browsers, Screen
 from comity.node.client import InputForm, OutputForm
-from comity.node.client.forms import ColumnNoteForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
+from comity.node.client.step_schemas import ColumnNoteForm
 from comity.protocol.bodies.governance import AssetRule, ColumnClass
 from comity.protocol.exchange.sidecar import decode_sidecar
 from houses import found, inhabited

@@ -6,7 +6,7 @@ import pytest
 
 from accessibility import faults
 from comity.node.audit.statement import LINES
-from comity.node.home.home import Home
+from comity.node.node_dir.node_directory import Home
 from comity.node.notify.webhook import Webhook
 from command_line import comity
 from page_visits import go, import_key, with_page

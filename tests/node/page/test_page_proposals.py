@@ -12,8 +12,8 @@ from playwright.sync_api import Page
 from api_calls import equip, make, step, submit, submit_record
 from comity.node.cli.membership.coalition_proposals import submit_draft
 from comity.node.client import InputForm
-from comity.node.client.governance_forms import DeclineForm
-from comity.node.coalition import proposing
+from comity.node.client.governance_schemas import DeclineForm
+from comity.node.coalition import epoch_proposals
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.next_epoch_drafts import draft_successor
 from houses import DEADLINE_S, RunningHouse, card_of, hand_of, make_member, sign
@@ -58,7 +58,7 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(place
         assert "comity coalition proposals" in said
 
         # A member may run a node that signs free text.
-        monkeypatch.setattr(proposing, "_require_reason", lambda _: None)
+        monkeypatch.setattr(epoch_proposals, "_require_reason", lambda _: None)
         declining = DeclineForm(made, HOSTILE)
         await south.ask(lambda client: client.withdraw_proposal(declining), "operator")
 

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from playwright.sync_api import Page
 
-from comity.node.home.keystore import create_key
-from comity.node.page import views as page_views
+from comity.node.node_dir.keystore import create_key
+from comity.node.web_ui import views as page_views
 from comity.protocol.bodies.execution import CodeReference, Intent, Item, ItemClass, RunReference
 from page_visits import enter, go, import_key
 

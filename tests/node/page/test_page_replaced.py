@@ -9,8 +9,8 @@ from playwright.sync_api import Page
 
 from api_calls import make, step, submit
 from audited import run
-from comity.node.home.keystore import create_key
-from comity.protocol.writing.identifiers import sha256
+from comity.node.node_dir.keystore import create_key
+from comity.protocol.serialization.identifiers import sha256
 from houses import DEADLINE_S
 from page_visits import CONTEXT, approve, ask_for_pooled, enter, issue, look_at, officer, pair, pooled
 from waiting import Wait

@@ -23,12 +23,12 @@ from browser import Browsers
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.agents.result_rows import FRESH_S
 from comity.node.client import NodeError, ReleaseForm
-from comity.node.client.look_forms import LOOKED
-from comity.node.home.keystore import create_key
+from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.node_dir.keystore import create_key
 from comity.node.signing.credentials import CredentialOptions, sign_credential
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Release, Revocation
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.envelope import SignedRecord
 from command_line import Said
 from houses import RunningHouse, found, hand_of, inhabited
 from page_visits import OFFICER, enter, go, import_key, with_page

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page
 
-from comity.protocol.writing.spelling import asset_spelled
+from comity.protocol.serialization.name_escaping import asset_spelled
 from page_visits import enter
 from world import NORTH, SOUTH
 

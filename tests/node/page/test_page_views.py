@@ -16,8 +16,8 @@ from playwright.sync_api import Page
 from accessibility import PHONES, faults
 from api_calls import CODE, WAYS_FOR_CARE, found_wrong, make, released, step, submit, submit_record
 from browser import Browsers
-from comity.attestation.judgement.case import Case, Judgement
-from comity.attestation.machines.voter import vote_body
+from comity.attestation.evaluation.evaluation_context import Case, Judgement
+from comity.attestation.state_machines.voter import vote_body
 from comity.node.client import (
     DiscardForm,
     InputForm,
@@ -29,8 +29,8 @@ from comity.node.client import (
     VerificationForm,
     WithdrawalForm,
 )
-from comity.node.home.keystore import create_key
-from comity.node.signing.asking import TicketWords, launch_ticket
+from comity.node.node_dir.keystore import create_key
+from comity.node.signing.approvals_and_tickets import TicketWords, launch_ticket
 from comity.node.signing.credentials import sign_revocation
 from comity.protocol.bodies.execution import Vote
 from comity.protocol.bodies.outcome import Cause, union
@@ -74,7 +74,7 @@ async def test_hostile_names_are_text(place, monkeypatch, screen):
 
     Nor does the code of a cause that a member made up hide anything.
     """
-    monkeypatch.setattr("comity.attestation.machines.voter.vote_body", dishonest)
+    monkeypatch.setattr("comity.attestation.state_machines.voter.vote_body", dishonest)
     async with pair(place) as houses:
         north = houses[NORTH]
         hidden = "a\u200db\u3164"

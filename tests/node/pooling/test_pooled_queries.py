@@ -9,13 +9,13 @@ import pytest
 import comity
 import command_line
 from comity.node.client import NodeError, ReleaseForm, pool_client
-from comity.node.client.pool_forms import CollectForm, QuestionForm
-from comity.node.pooling import asking
+from comity.node.client.pool_schemas import CollectForm, QuestionForm
+from comity.node.pooling import requester
 from comity.protocol.bodies.execution import Actuation
-from comity.protocol.pooling.figures import PADDED_SIZE
+from comity.protocol.pooling.aggregates import PADDED_SIZE
 from comity.protocol.pooling.files import FiguresFile, read_proof
 from comity.protocol.pooling.records import Question
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from pooling import TERMS, TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
 from scripted import copy
 from studies import INSTITUTE, NORTH, SOUTH, eventually, studies
@@ -182,7 +182,7 @@ def test_only_the_askers_permitted_step_gets_an_answer(members, pooled, monkeypa
     with pytest.raises(NodeError, match="has no query with the ID"):
         pool_client.collect(south.bridge, CollectForm(question, NORTH))
     monkeypatch.setattr(
-        asking, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), Question)
+        requester, "own_question", lambda core, name: core.holdings.get(bytes.fromhex(name), Question)
     )
     assert pool_client.collect(south.bridge, CollectForm(question, NORTH)).state == "declined"
 

@@ -10,7 +10,7 @@ import pytest
 import comity
 import command_line
 from comity.node.client import NodeError, pool_client
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from pooling import TOTAL, WARDS, asked, offer, officer, roots, study, terms, visits
 from scripted import files, make
 from studies import EAST, INSTITUTE, NORTH, REFUSED, SOUTH, backup, eventually, on, policy, restore, studies

@@ -12,7 +12,7 @@ from comity.node.client import pool_client
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.policy_editions import require_readable
 from comity.node.coalition.table_terms import terms_in_words
-from comity.protocol.deciding.editions import Edition
+from comity.protocol.decision_inputs.editions import Edition
 from pooling import asked, offer, officer, roots, study, terms, visits
 from studies import INSTITUTE, NORTH, SOUTH, studies
 

@@ -17,10 +17,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from comity.attestation.authority.signing import sign_record
-from comity.node.client.selections import Selection
+from comity.node.client.list_filters import Selection
 from comity.node.core.crossings import key_of
 from comity.node.run import sqlite_store
-from comity.node.store import notes
+from comity.node.store import state_rows
 from comity.node.store.queries import Store
 from comity.node.store.rows import Cursor
 from comity.node.telemetry.systemd import Readiness
@@ -29,8 +29,8 @@ from comity.node.views.uses import Period, uses
 from comity.node.views.why import why
 from comity.protocol.bodies.execution import Item, ItemClass
 from comity.protocol.errors import StoreError
-from comity.protocol.writing.encoding import pack
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import pack
+from comity.protocol.serialization.identifiers import sha256
 from houses import short_folder
 from memory_store import MemoryStore
 from nodes import still
@@ -96,13 +96,13 @@ def test_records_are_found_while_their_body_is_held(store: Store, work: Work) ->
 
 
 def test_a_note_replaces_the_one_with_its_key(store: Store) -> None:
-    rows = [notes.Dataset("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
+    rows = [state_rows.Dataset("production", A, day, "file", name) for day, name in ("1x", "2y", "1z")]
     for row in rows:
         store.save(row)
-    assert [store.find(notes.Dataset, "production", A, day) for day in "123"] == [rows[2], rows[1], None]
+    assert [store.find(state_rows.Dataset, "production", A, day) for day in "123"] == [rows[2], rows[1], None]
     assert [store.assets_at("file", name) for name in "xz"] == [[], [A]]
-    store.forget(notes.Dataset, "production", A, "1")
-    assert [store.find(notes.Dataset, "production", A, day) for day in "12"] == [None, rows[1]]
+    store.forget(state_rows.Dataset, "production", A, "1")
+    assert [store.find(state_rows.Dataset, "production", A, day) for day in "12"] == [None, rows[1]]
 
 
 @pytest.mark.mostly_slow(2)
@@ -195,18 +195,21 @@ def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> 
         assert work.found_in(store) == work.all()
         assert [row.id for row in store.made_from(key_of(coalition, CROSSED), 0, 9)] == [work.b.id]
         for key, row in (
-            ([coalition], notes.VerifiedMark(coalition, 7, X)),
-            ([coalition], notes.Loss(coalition, b"i" * 16, 5)),
-            ([coalition, PEER], notes.Regained(coalition, PEER, b"i" * 16, 6, Y)),
-            ([coalition], notes.BallotsRecalled(coalition, 4)),
-            ([X], notes.CarriedOver(X, "revoked")),
-            ([coalition], notes.Outbox(coalition, 2, 9_999, 10_001)),
+            ([coalition], state_rows.VerifiedMark(coalition, 7, X)),
+            ([coalition], state_rows.Loss(coalition, b"i" * 16, 5)),
+            ([coalition, PEER], state_rows.Regained(coalition, PEER, b"i" * 16, 6, Y)),
+            ([coalition], state_rows.BallotsRecalled(coalition, 4)),
+            ([X], state_rows.CarriedOver(X, "revoked")),
+            ([coalition], state_rows.Outbox(coalition, 2, 9_999, 10_001)),
             *(
-                ([coalition, number], notes.Failure(coalition, number, 8, 9, pack([b"\1\2"]), pack(["why"])))
+                (
+                    [coalition, number],
+                    state_rows.Failure(coalition, number, 8, 9, pack([b"\1\2"]), pack(["why"])),
+                )
                 for number in (9_999, 10_000)
             ),
-            (["production", A, "a day"], notes.Dataset("production", A, "a day", "file", "/a")),
-            (["production", A, ""], notes.Dataset("production", A, "", "file", "/b")),
+            (["production", A, "a day"], state_rows.Dataset("production", A, "a day", "file", "/a")),
+            (["production", A, ""], state_rows.Dataset("production", A, "", "file", "/b")),
         ):
             assert store.find(type(row), *key) == row
     assert sql(older, "SELECT peer FROM cursors") == [(f"{PEER} 2",)]

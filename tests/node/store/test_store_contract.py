@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.node.store.notes import Cosigned
 from comity.node.store.queries import Store
 from comity.node.store.rows import Cursor, Head, IntentRow, RunRow, Withheld, slot_subject
+from comity.node.store.state_rows import Cosigned
 from comity.protocol.errors import LocalProtocolError, StoreError
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from said import COALITION, KEY, say
 

@@ -13,7 +13,7 @@ import memory_store
 from comity.node.store import queries
 from comity.node.store.queries import Store, about_of_all
 from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, Observation, Withheld
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from said import MEMBER, say
 

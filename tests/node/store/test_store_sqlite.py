@@ -26,8 +26,8 @@ from comity.node.store.queries import Store
 from comity.node.store.rows import Cursor, Head, IntentRow, Observation, RunRow, Withheld, withheld_of
 from comity.node.store.tables import SCHEMA
 from comity.protocol.errors import StoreError
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from memory_store import MemoryStore
 from older_stores import make_older, sql
 from said import COALITION, say

@@ -10,7 +10,7 @@ import pytest
 from comity.node.store import sql_statements
 from comity.node.store.queries import Store
 from comity.node.store.rows import DAY_S
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from said import say
 
 X = sha256(b"x")

@@ -19,8 +19,9 @@ import trio
 from api_calls import solo, step, submit
 from comity import __version__
 from comity.node.core.peer_requests import answer_peer
-from comity.node.home.config import LogFormat
-from comity.node.telemetry.log_catalogue import EVENTS
+from comity.node.node_dir.config import LogFormat
+from comity.node.telemetry.instrumented_core import WatchedCore
+from comity.node.telemetry.log_catalog import EVENTS
 from comity.node.telemetry.log_lines import (
     EVENT_LINES,
     LEFT_OUT_MAX,
@@ -35,7 +36,6 @@ from comity.node.telemetry.log_lines import (
     lines_dropped,
 )
 from comity.node.telemetry.metrics import Metrics
-from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.bodies.execution import Ask
 from comity.protocol.exchange.frames import AskFrame, encode_frame
 from command_line import comity

@@ -12,11 +12,11 @@ from prometheus_client import generate_latest
 
 from api_calls import equip, step, submit
 from comity.gossip.transport import Reason, RequestError
-from comity.node.home.config import read_config, write_config
-from comity.node.home.home import Home
+from comity.node.node_dir.config import read_config, write_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.telemetry.instrumented_transport import kind_of
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, Metrics, Tally
-from comity.node.telemetry.metrics_catalogue import GROUPS, METRICS
-from comity.node.telemetry.watched_transport import kind_of
+from comity.node.telemetry.metrics_catalog import GROUPS, METRICS
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.frames import (
     AskFrame,
@@ -254,7 +254,7 @@ class SilentTransport:
 
 
 async def test_why_nobody_answered_is_counted() -> None:
-    from comity.node.telemetry.watched_transport import WatchedTransport
+    from comity.node.telemetry.instrumented_transport import WatchedTransport
 
     metrics = Metrics()
     road = WatchedTransport(SilentTransport(), metrics)

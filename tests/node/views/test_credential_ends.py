@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from comity.node.clock import DAY_S
-from comity.node.coalition.endings import credential_ends
-from comity.node.facts.approvers import credential_rows
+from comity.node.coalition.expiring_items import credential_ends
+from comity.node.derived_state.approvers import credential_rows
 from comity.node.views.node_state import credentials
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.envelope import SignedRecord
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
 from nodes import still
 from world import FOUR, NORTH, START, World
 

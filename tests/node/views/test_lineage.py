@@ -9,7 +9,7 @@ from rich.console import Console
 
 from comity.node.cli.provenance.lineage import say_lineage
 from comity.node.client.problems import Refused
-from comity.node.facts.record_lookup import target_of
+from comity.node.derived_state.record_lookup import target_of
 from comity.node.store.rows import Head
 from nodes import still
 from world import NORTH, World

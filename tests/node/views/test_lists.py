@@ -12,14 +12,14 @@ from api_calls import make, released, solo, step, submit
 from audited import run
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
-from comity.node.client.selections import Listed, Selection
+from comity.node.client.list_filters import Listed, Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings, paging
 from comity.node.views.paging import LISTED_MAX, Filter, page_of_records
 from comity.protocol.bodies.execution import Refusal
 from comity.protocol.bodies.governance import AssetRule, Revocation
-from comity.protocol.writing.envelope import SignedRecord
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
 from houses import RunningHouse
 from next_epochs import successor
 from nodes import still

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from api_calls import equip, make, step, submit
 from comity.attestation.logs.notes import parse_note, parse_verifier
-from comity.node.client.audit_forms import AuditClient
+from comity.node.client.audit_client import AuditClient
 from comity.node.clock import HOUR_S
 from comity.node.maintenance.doctor import examine
 from command_line import comity

@@ -10,7 +10,7 @@ import trio.testing
 from rich.console import Console
 
 from comity.node.cli.provenance import lineage as cli_lineage
-from comity.node.client.selections import Selection
+from comity.node.client.list_filters import Selection
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings
 from comity.node.views import lineage as ancestry

@@ -16,9 +16,9 @@ from altered import bodied
 from api_calls import approver, make, solo, step, submit
 from audited import asked_again, rows_of, run
 from comity.attestation.bundles.offline import read_unpinned
-from comity.attestation.judgement.lineage import actuation_problem
+from comity.attestation.evaluation.lineage import actuation_problem
 from comity.node.client import ActuationForm, OutputForm, StartForm
-from comity.node.intents.work.masking_lineage import obligations_of
+from comity.node.intents.execution.masking_lineage import obligations_of
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from world import policy_body

@@ -6,15 +6,15 @@ import base64
 
 import pytest
 
-from comity.attestation.machines.releasing import release
-from comity.node.client.forms import ContextForm, OutputForm, StepForm
-from comity.node.client.governance_forms import (
+from comity.attestation.state_machines.releases import release
+from comity.node.client.governance_schemas import (
     DecisionTrialAnswer,
     DecisionTrialForm,
     DraftForm,
     OutdatedAsset,
 )
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ContextForm, OutputForm, StepForm
 from comity.node.core.core import CoalitionCore
 from comity.node.core.outgoing import OutgoingAsk
 from comity.node.intents.deciding import decisions
@@ -22,8 +22,8 @@ from comity.node.intents.drafting.credentials_and_tickets import Defaults
 from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Policy, Release
 from comity.protocol.limits import INT_MAX
-from comity.protocol.writing.encoding import encode
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from stories import released
 from world import NORTH, RULES, SOUTH, START, World, policy_body

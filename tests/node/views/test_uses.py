@@ -11,16 +11,16 @@ import trio
 
 import nodes as nodes_of_tests
 from comity.node.client.audit_mode_file import Observed
-from comity.node.client.forms import StartForm, TermForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_schemas import ReleaseForm
 from comity.node.client.problems import Refused
-from comity.node.facts.audit_mode_outcomes import Seen
-from comity.node.intents.work import starts
-from comity.node.intents.work.copies import releasable_to
+from comity.node.client.step_schemas import StartForm, TermForm
+from comity.node.derived_state.audit_mode_outcomes import Seen
+from comity.node.intents.execution import starts
+from comity.node.intents.execution.copies import releasable_to
 from comity.node.store.rows import Observation
 from comity.node.views.uses import Period, made_from, uses
 from comity.protocol.bodies.execution import Content, Item, ItemClass
-from comity.protocol.writing.body_decoding import decode_body
+from comity.protocol.serialization.body_decoding import decode_body
 from nodes import RunningNode, running, still
 from stories import permit_of
 from versions_made import asked, make

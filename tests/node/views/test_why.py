@@ -12,10 +12,10 @@ import trio
 from rich.console import Console
 
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
-from comity.node.cli.decisions.decision_words import say_term
+from comity.node.cli.decisions.decision_output import say_term
 from comity.node.cli.decisions.why import permit_use
 from comity.node.cli.decisions.why_asset_states import failures_of
-from comity.node.cli.terminal.words import when
+from comity.node.cli.terminal.formatting import when
 from comity.node.client import (
     CheckForm,
     ContextForm,
@@ -27,8 +27,8 @@ from comity.node.client import (
     TermForm,
     VerificationForm,
 )
-from comity.node.messages.sentences import TO_RECOGNISE
-from comity.protocol.writing.identifiers import sha256
+from comity.node.messages.reason_text import TO_RECOGNISE
+from comity.protocol.serialization.identifiers import sha256
 from command_line import Said, comity
 from houses import RunningHouse, found, inhabited
 from world import NORTH, SOUTH, policy_body
@@ -324,7 +324,7 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(house):
 
 
 async def test_without_a_quorum_it_says_who_is_silent(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.attestation.machines.records_for_ask.VOTES_WAIT_S", 1.0)
+    monkeypatch.setattr("comity.attestation.state_machines.vote_request_records.VOTES_WAIT_S", 1.0)
     async with inhabited(found(place, (NORTH, SOUTH)), NORTH) as houses:
         house = houses[NORTH]
         await equip(house)

@@ -12,7 +12,7 @@ import trio
 
 from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
 from comity.node.cli.decisions.why_asset_states import State, Verdict
-from comity.node.cli.decisions.why_first_line import _column_line
+from comity.node.cli.decisions.why_summary import _column_line
 from comity.node.client import ColumnNoteForm, NodeClient, OutputForm, RefusalForm, StartForm
 from comity.protocol.bodies.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity

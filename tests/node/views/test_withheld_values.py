@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.store.rows import DAY_S, IntentRow, Withheld
 from comity.node.views.withheld_values import PAGE_ROWS, withheld_page
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.serialization.identifiers import sha256
 from nodes import still
 from world import NORTH, START, World
 

@@ -8,15 +8,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.attestation.judgement.weighting import combine
-from comity.node.client.forms import ContextForm
+from comity.attestation.evaluation.weighting import combine
 from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ContextForm
 from comity.node.intents.deciding import decisions
 from comity.node.views import evaluation_traces as workings
 from comity.node.views import intents_and_decisions
 from comity.protocol.bodies.execution import Vote
-from comity.protocol.deciding.editions import Edition
-from comity.protocol.writing.identifiers import sha256
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
 from world import BOARD, INSTITUTE, NORTH, SOUTH, World

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.client.forms import CheckForm
-from comity.node.intents.work import verifications
+from comity.node.client.step_schemas import CheckForm
+from comity.node.intents.execution import verifications
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.views import invalidated_versions, version_reports
 from comity.node.views.invalidated_versions import own_wrong, wrong_version

@@ -17,12 +17,12 @@ import pytest
 
 from agents import POLICY, RULES, agent, put, serving
 from comity.node.client import PermittedOutput, ReadAnswer, TermForm
+from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import Opened
-from comity.node.client.value_forms import PermitValues
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
 from comity.steps.agent_queries.sources import WantedPartition, sources_at, table_in
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.tables.arrow import arrow_table, table_bytes

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from comity.node.client.look_forms import Look, LookPart, Stored
+from comity.node.client.result_preview_schemas import Look, LookPart, Stored
 from comity.node.client.runner_pipe import Done, RunnerSettings
 from comity.steps.agent_queries.approver_preview import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, preview_result
 from comity.steps.tables.arrow import pa, pq

@@ -23,16 +23,16 @@ import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.node.subjects.subject_index import keyed
+from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.data_subjects.subject_index import keyed
 from comity.protocol.bodies.engine_media_types import is_in_engine
 from comity.steps.dbt import relation_content
 from comity.steps.dbt.governed_models import BuiltRelation, HeldModels
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
 from comity.steps.dbt.restricting import narrow
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.obligations import counts_persons
-from comity.steps.permits.restriction import _restricted_whole, restricted
+from comity.steps.enforcement.checking import require_within
+from comity.steps.enforcement.obligations import counts_persons
+from comity.steps.enforcement.restriction import _restricted_whole, restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables import batches

@@ -16,14 +16,14 @@ import pyarrow.csv
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import PermitValues
-from comity.node.home.data_keys import derived_key, make_secret
-from comity.node.home.home import Home
-from comity.node.home.subject_indexes import listed, search
-from comity.node.subjects.subject_index import Subjects, index_of, subject_text
+from comity.node.client.permit_values import PermitValues
+from comity.node.data_subjects.subject_index import Subjects, index_of, subject_text
+from comity.node.node_dir.data_keys import derived_key, make_secret
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.restricting import narrow
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of
 from dbt_adapter import Adapted

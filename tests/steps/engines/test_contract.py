@@ -10,11 +10,11 @@ import pytest
 
 import comity
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.node.subjects.subject_index import keyed
+from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.data_subjects.subject_index import keyed
 from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError

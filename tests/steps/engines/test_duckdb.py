@@ -13,14 +13,14 @@ from dagster_duckdb import DuckDBResource
 
 import comity
 from comity.node.client import TermForm
-from comity.node.client.value_forms import PermitValues
+from comity.node.client.permit_values import PermitValues
+from comity.steps.enforcement.checking import require_within
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.connections import opened
 from comity.steps.engines.contents import EngineRows, measured, recorded_content
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.publishing import publish
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.restriction import restricted
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of

@@ -13,8 +13,8 @@ import comity
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines.connections import connected
-from comity.steps.engines.port import EngineFailedError
-from comity.steps.storage.port import UNBOUND
+from comity.steps.engines.engine_base import EngineFailedError
+from comity.steps.storage.interfaces import UNBOUND
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from warehouse_clinic import running_clinic, step

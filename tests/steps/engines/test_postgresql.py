@@ -19,7 +19,7 @@ import sqlalchemy
 import comity
 from comity.node.client import TermForm
 from comity.steps.engines.connections import opened
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.reading import some_rows
 from comity.steps.engines.step_written_tables import TableBefore, look_after
 from comity.steps.tables.formats import UnwritableError

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import psycopg2
 import pytest
 
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.engine_base import EngineFailedError
 from postgresql import postgresql
 from publishing import refusal, written
 from studies import eventually

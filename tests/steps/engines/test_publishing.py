@@ -7,7 +7,7 @@ import pytest
 
 from comity.node.client import TermForm
 from comity.steps.engines.connections import opened
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.step_written_tables import look_after, look_before
 from comity.steps.tables.formats import UnwritableError
 from permits import permit_of

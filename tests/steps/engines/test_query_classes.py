@@ -3,7 +3,7 @@
 import pytest
 
 import comity
-from comity.steps.course.errors import WriteRefused
+from comity.steps.lifecycle.errors import WriteRefused
 from warehouse_clinic import PATIENTS, running_clinic, step
 from warehouses import in_engines, warehouse_of
 

@@ -13,15 +13,15 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.node.subjects.subject_index import keyed
-from comity.protocol.deciding.column_classes import column_key
-from comity.protocol.deciding.replaced_values import Earlier, Replaced
-from comity.protocol.writing.spelling import column_spelled
+from comity.node.client.permit_values import LISTED_BYTES, ListedValues, PermitValues
+from comity.node.data_subjects.subject_index import keyed
+from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.decision_inputs.masked_columns import Earlier, Replaced
+from comity.protocol.serialization.name_escaping import column_spelled
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.restricting import restrict_query
 from comity.steps.engines.step_written_tables import TableBefore, look_after
-from comity.steps.permits.restriction import restricted
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
 from visits import COUNTED, SPELLED

@@ -8,12 +8,12 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape
+from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape
 from comity.steps.engines.adapters.generic_dbapi import Other
 from comity.steps.engines.column_shapes import shapes_in
 from comity.steps.engines.connections import connected
 from comity.steps.engines.contact_search import contacts_in
-from comity.steps.engines.port import EngineFailedError, EngineUnavailableError
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from contact_cases import CLEAN, FINDINGS, MAIL
 from engine_contract import ENGINES, in_every_engine
 from warehouses import warehouse_of

@@ -13,7 +13,7 @@ import pytest
 import made_evidence
 from comity.attestation.evidence.verdict import VerifierContext
 from comity.attestation.evidence.verifying import verify
-from comity.protocol.deciding.evidence import QUOTED_BYTES_MAX
+from comity.protocol.decision_inputs.evidence import QUOTED_BYTES_MAX
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import devices
 from comity.steps.evidence.devices import KernelReports, Program, device_of

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from comity.steps.evidence.own_writes import FUNCTIONS_MAX, OwnWrite, own_writes, own_writes_in_block
+from comity.steps.evidence.direct_writes import FUNCTIONS_MAX, OwnWrite, own_writes, own_writes_in_block
 
 NUMBERS = itertools.count()
 HEAD = """

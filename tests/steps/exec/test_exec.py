@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from comity.node.client import ReadForm, RefusalForm, SourcesForm, StartAnswer, StartForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import TomlDocument, parse_toml
+from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 from comity.steps.exec.command_measurement import (
     is_this_python,
     measure_process,
@@ -580,7 +580,7 @@ def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
 def test_what_a_node_says_of_a_sidecar_is_not_believed(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from comity.node.client.forms import ActuationAnswer
+    from comity.node.client.step_schemas import ActuationAnswer
 
     def answer(self: FakeNode, form: Any) -> ActuationAnswer:
         return ActuationAnswer("aa" * 32, "no base64!")

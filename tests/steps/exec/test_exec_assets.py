@@ -10,8 +10,8 @@ import pytest
 
 from comity.node.client import ReadAnswer, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.body_decoding import decode_body
-from comity.protocol.writing.toml_document import parse_toml
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.toml_document import parse_toml
 from comity.steps.exec.governed_process import require_assets
 from comity.steps.exec.intent_file import read_plan
 from comity.steps.storage.disk.asset_folder import VERSIONS_FOLDER, sidecar_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import parse_toml
+from comity.protocol.serialization.toml_document import parse_toml
 from comity.steps.exec.intent_file import read_plan
 from exec_runs import Bench
 from fake_node import FakeNode

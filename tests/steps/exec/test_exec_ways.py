@@ -13,8 +13,8 @@ import trio
 
 from api_calls import equip, solo
 from comity.protocol.bodies.governance import Purpose
-from comity.protocol.deciding.execution_modes import APART, WAYS
-from comity.protocol.writing.envelope import decode_record
+from comity.protocol.decision_inputs.execution_modes import APART, WAYS
+from comity.protocol.serialization.envelope import decode_record
 from comity.steps.storage.samples_and_previews import SAMPLE_ROWS_MAX
 from exec_runs import Bench, Done
 from houses import RunningHouse, environment

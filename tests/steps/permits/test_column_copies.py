@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from comity.steps.permits import copy_matching
-from comity.steps.permits.copy_matching import LoadedColumns, matches
+from comity.steps.enforcement import copy_matching
+from comity.steps.enforcement.copy_matching import LoadedColumns, matches
 from comity.steps.tables.column_values import (
     columns_computed,
     columns_in_memory,

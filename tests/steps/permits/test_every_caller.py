@@ -17,25 +17,25 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
-from comity.protocol.deciding.column_classes import column_key, key_in_policy
-from comity.protocol.deciding.value_obligations import text_in_term
+from comity.protocol.decision_inputs.column_classes import column_key, key_in_policy
+from comity.protocol.decision_inputs.value_obligations import text_in_term
 from comity.steps.agent_queries.extracts import permitted_part
 from comity.steps.dbt.governed_models import BuiltRelation
 from comity.steps.dbt.restricting import narrow
-from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.column_names import allowed_names, any_case
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.checking import require_within, result_in
+from comity.steps.enforcement.column_names import allowed_names, any_case
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import within_permit
 from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.storage.port import MeasuredVersion, Slot, WrittenFile
+from comity.steps.storage.interfaces import MeasuredVersion, Slot, WrittenFile
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.kept_types import typed
-from comity.steps.tables.seen_tables import seen_in
+from comity.steps.tables.original_types import typed
+from comity.steps.tables.table_inspection import seen_in
 from dbt_adapter import Adapted
 from permits import permit_of
 from visits import COUNTED, by_persons, visits

@@ -12,9 +12,9 @@ import duckdb
 import pandas as pd
 import pytest
 
+from comity.steps.enforcement.copy_matching import LoadedColumns, matches
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.contact_search import contacts_in
-from comity.steps.permits.copy_matching import LoadedColumns, matches
 from comity.steps.tables.column_values import columns_in_memory
 from comity.steps.tables.contact_values import ContactSearch
 

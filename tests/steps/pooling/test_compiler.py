@@ -10,7 +10,7 @@ import duckdb
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import Answer, Count, QuestionError, Row, Sum
+from comity.protocol.pooling.aggregates import Answer, Count, QuestionError, Row, Sum
 from comity.steps.pooling.compiler import compile_question, site_sql
 from comity.steps.pooling.result_table import require_runs, result_table
 from comity.steps.tables.duckdb_types import quoted

@@ -5,10 +5,10 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import Sum
+from comity.protocol.pooling.aggregates import Sum
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling.memory import Entry, Memory
-from comity.steps.pooling.offer_notes import describe_risks
+from comity.steps.pooling.offer_warnings import describe_risks
+from comity.steps.pooling.response_history import Entry, Memory
 from comity.steps.tables.pandas_types import pa, pd
 from pooling_sites import KEY, open_site
 

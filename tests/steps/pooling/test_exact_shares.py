@@ -14,7 +14,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from comity.protocol.pooling.figures import Answer, Count, Sum
+from comity.protocol.pooling.aggregates import Answer, Count, Sum
 from pooling_sites import open_site
 from study_patients import CATEGORIES, PATIENTS, THIN_SEX, Category, made_up_patients, random_question
 

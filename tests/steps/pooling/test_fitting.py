@@ -13,7 +13,7 @@ import pytest
 
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, ColumnType, Terms
-from comity.steps.pooling.fitting import FittedColumns, fit, read_offered
+from comity.steps.pooling.column_conversion import FittedColumns, fit, read_offered
 from comity.steps.tables.pandas_types import pa
 
 terms_of = partial(Terms, least_group=5, questions_per_day=500, name="t")

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from comity.protocol.pooling.terms import Column, Terms
 from comity.steps.pooling import span_cache, spans
-from comity.steps.pooling.checks import in_fifth_edition
+from comity.steps.pooling.disclosure_checks import in_fifth_edition
 from comity.steps.pooling.isolation import Isolation
 from comity.steps.pooling.layers import GROUPS
-from comity.steps.pooling.memory import Entry, Memory
+from comity.steps.pooling.response_history import Entry, Memory
 from comity.steps.pooling.site_table import Cut
 from comity.steps.tables.pandas_types import pa
 from pooling_sites import KEY, open_site

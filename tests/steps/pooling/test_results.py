@@ -16,10 +16,10 @@ import pytest
 from msgspec.structs import replace
 
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.pooling.answer_checks import decode_answer_file
-from comity.protocol.pooling.figure_tables import figure_table
-from comity.protocol.pooling.figures import Bins, Cause, Count, Row, Sum, Withheld
+from comity.protocol.pooling.aggregates import Bins, Cause, Count, Row, Sum, Withheld
+from comity.protocol.pooling.display_tables import figure_table
 from comity.protocol.pooling.merging import pool_answers, quantile_bounds
+from comity.protocol.pooling.response_validation import decode_answer_file
 from comity.steps.pooling.result_table import result_table, write_result
 from pooled_visits import VISITS, answers, compiled
 

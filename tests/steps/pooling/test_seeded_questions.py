@@ -16,7 +16,7 @@ import duckdb
 import numpy as np
 import pytest
 
-from comity.protocol.pooling.figures import Count
+from comity.protocol.pooling.aggregates import Count
 from comity.protocol.pooling.merging import pool_answers, quotient
 from comity.steps.tables.pandas_types import pc
 from pooling_sites import VISITS, made_up_visits, open_site

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from comity.protocol.pooling.figures import QuestionError
+from comity.protocol.pooling.aggregates import QuestionError
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling import memory
-from comity.steps.pooling.fitting import read_offered
-from comity.steps.pooling.memory import HOLD_S, Memory
+from comity.steps.pooling import response_history
+from comity.steps.pooling.column_conversion import read_offered
+from comity.steps.pooling.response_history import HOLD_S, Memory
 from comity.steps.tables.pandas_types import pa, pc
 from pooling_sites import KEY, Site, made_up_visits, open_site
 
@@ -250,7 +250,7 @@ def test_a_lost_full_or_puzzled_memory_gives_ranges(site: Site, monkeypatch: pyt
     assert site.ask(figures, lost=True, let_go=True) == coarse
     site.ask(ROWS)
     with monkeypatch.context() as patch:
-        patch.setattr(memory, "LAYERS_MAX", 1)
+        patch.setattr(response_history, "LAYERS_MAX", 1)
         assert site.ask(figures) == coarse
     site.offer(people(id=range(500, 604), n=range(200, 304)), TERMS)
     assert site.table.is_unrecognised

@@ -24,7 +24,7 @@ import duckdb
 import numpy as np
 import pytest
 
-from comity.protocol.pooling.figures import Answer, Cell, Count, Figure, Sum
+from comity.protocol.pooling.aggregates import Answer, Cell, Count, Figure, Sum
 from comity.steps.tables.pandas_types import pa
 from pooling_sites import Site, made_up_visits, open_site
 from subtraction_oracle import Entry, Span

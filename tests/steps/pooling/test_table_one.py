@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 import pooling_sites
 from comity.protocol.errors import DecodeError
-from comity.protocol.pooling.figure_tables import cut_notes, figure_table
-from comity.protocol.pooling.figures import Answer, Bins, Count, Figure, Row, Sum, Withheld
+from comity.protocol.pooling.aggregates import Answer, Bins, Count, Figure, Row, Sum, Withheld
+from comity.protocol.pooling.display_tables import cut_notes, figure_table
 from comity.protocol.pooling.merging import pool_answers
 from comity.protocol.pooling.terms import Column
 from comity.steps.pooling.compiler import compile_question, site_sql

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from comity.node.cli.membership.sample_tables import proposed_tables
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, Terms
-from comity.steps.pooling.fitting import fit, read_offered
+from comity.steps.pooling.column_conversion import fit, read_offered
 from comity.steps.pooling.offered_files import assumed_encoding
 from comity.steps.tables.arrow import pa, pq
 from pooling_sites import open_site

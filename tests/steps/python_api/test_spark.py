@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame
 
 import comity
 from comity.steps.engines.adapters import spark as adapter
-from comity.steps.engines.port import EngineFailedError
+from comity.steps.engines.engine_base import EngineFailedError
 from warehouse_clinic import PATIENTS, running_clinic, step
 from warehouses import warehouse_of
 

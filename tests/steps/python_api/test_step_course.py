@@ -20,7 +20,7 @@ import pytest
 
 import comity
 from comity.node.client import NotPermittedError, TermForm
-from comity.node.messages.catalogue import pages
+from comity.node.messages.catalog import pages
 from houses import DEADLINE_S
 from lineage_events import checked, names
 from scripted import NAMES, copy, files, make, patients

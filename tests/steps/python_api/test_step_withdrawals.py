@@ -19,9 +19,9 @@ import comity
 import command_line
 from comity.dagster_bridge import partner_assets, partner_sensor
 from comity.node.client import NodeError
-from comity.node.client.governance_forms import DeletionForm, ReleaseForm
+from comity.node.client.governance_schemas import DeletionForm, ReleaseForm
 from comity.node.clock import SystemClock
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity_process import PIPE, ComityProcess
 from s3_server import all_contents, bucket, s3_server, set_versioning
 from scripted import copy, files, make

@@ -10,14 +10,14 @@ import pytest
 
 import comity
 from comity.node.client import ReadAnswer
-from comity.protocol.writing.encoding import pack
-from comity.steps.project_stores.kept_content import KeptInput, declared_content, file_content
+from comity.protocol.serialization.encoding import pack
+from comity.steps.project_stores.stored_content import KeptInput, declared_content, file_content
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import are_aliases, slot_of_file
 from comity.steps.storage.exchange.location import FolderExchange, name_of
 from comity.steps.storage.files.storage import FilesStorage, PreparedFile
 from comity.steps.storage.input_asset import NotAdmittedError, admitted
-from comity.steps.storage.port import FileError, Slot
+from comity.steps.storage.interfaces import FileError, Slot
 from scripted import make, running_clinic
 
 DS_STORE = b"\0\0\0\1Bud1\0\0"

@@ -21,7 +21,7 @@ from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of
 from comity.steps.storage.duckdb.large_tables import StoredTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.duckdb.versions import write_rows
-from comity.steps.storage.port import FileError, Slot
+from comity.steps.storage.interfaces import FileError, Slot
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.digest import table_digest
 from comity.steps.tables.formats import UnwritableError
@@ -426,7 +426,7 @@ from pathlib import Path
 import pyarrow as pa
 from comity.steps.storage.duckdb import storage as duckdb_storage
 from comity.steps.storage.duckdb.connection import transaction
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 
 os.umask(0o022)
 

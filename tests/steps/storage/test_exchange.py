@@ -27,7 +27,7 @@ from comity.steps.storage.exchange import bucket as buckets
 from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.exchange.location import Exchange, FolderExchange
 from comity.steps.storage.exchange.settings import shared_locations
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from s3_server import SECRET, all_contents, bucket, client, s3_server, set_versioning
 from sidecars import sidecar
 

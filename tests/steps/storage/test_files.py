@@ -17,7 +17,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, read_file, sidecar_of
 from comity.steps.storage.disk.file_names import slot_of_file
 from comity.steps.storage.disk.local_paths import require_room
-from comity.steps.storage.port import FileError
+from comity.steps.storage.interfaces import FileError
 from sidecars import sidecar
 
 ROOT = Path("/data")

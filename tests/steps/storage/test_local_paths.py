@@ -16,7 +16,7 @@ from comity.dagster_bridge import (
     partner_sensor,
 )
 from comity.protocol.errors import ConfigError
-from comity.protocol.writing.toml_document import TomlDocument
+from comity.protocol.serialization.toml_document import TomlDocument
 from comity.steps.exec.intent_file import read_plan
 
 SETTINGS: list[tuple[type[Any], str, dict[str, str]]] = [

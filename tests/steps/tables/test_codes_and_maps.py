@@ -10,10 +10,10 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.permits.restriction import restricted
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
-from comity.steps.tables.csv_normalizing import uniform_csv
+from comity.steps.tables.csv_normalization import uniform_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 CODES = ["250.1", "250.10"]

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from comity.node.client.column_forms import SHAPE_ROWS, ColumnShape
+from comity.node.client.column_schemas import SHAPE_ROWS, ColumnShape
 from comity.steps.tables.column_shapes import shapes_in
 from comity.steps.tables.parquet_batches import ParquetTable
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 from stdnum import luhn
 
-from comity.node.client.column_forms import FINDINGS_MAX
+from comity.node.client.column_schemas import FINDINGS_MAX
 from comity.steps.tables.contact_values import ContactSearch, contact_columns
 from contact_cases import CARD, CLEAN, FINDINGS, IBAN, MAIL, PHONE
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.steps.tables.arrow import csv_summary, parse_table
-from comity.steps.tables.csv_normalizing import uniform_csv
+from comity.steps.tables.csv_normalization import uniform_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 PLAIN = """site,name,opened,share,remark

@@ -15,11 +15,11 @@ import pyarrow as pa
 import pytest
 
 from comity.steps.storage.duckdb.storage import DuckDBStorage
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.data_frames import WantedTableType, kind_of, with_kind
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.kept_types import typed
+from comity.steps.tables.original_types import typed
 
 BERLIN = ZoneInfo("Europe/Berlin")
 SLOT = Slot(("released",))

@@ -13,12 +13,12 @@ import pytest
 
 from comity.protocol.errors import ConfigError
 from comity.steps.pooling.offered_files import read_offered
-from comity.steps.project_stores.kept_content import declared_content
+from comity.steps.project_stores.stored_content import declared_content
 from comity.steps.tables import parquet_reader
 from comity.steps.tables.arrow import ReadBounds, pa, parse_table, pd, pq, written_table
 from comity.steps.tables.data_frames import concatenated
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, relation_of
-from comity.steps.tables.seen_tables import seen_at
+from comity.steps.tables.table_inspection import seen_at
 from machine_tools import ROOT
 
 TIMES = [
@@ -36,7 +36,7 @@ READS = re.compile(
 READERS = {
     "steps/tables/parquet_reader.py": "the reader",
     "steps/tables/csv_cells.py": "the reader",
-    "steps/tables/csv_normalizing.py": "the reader",
+    "steps/tables/csv_normalization.py": "the reader",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
     "dagster_bridge/projects/table_discovery.py": "the first line of a seed, as dbt reads it",

@@ -12,9 +12,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.export_forms import ExportTerms
-from comity.protocol.deciding.column_classes import column_key
-from comity.steps.permits.restriction import restricted
+from comity.node.client.export_schemas import ExportTerms
+from comity.protocol.decision_inputs.column_classes import column_key
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
 from comity.steps.tables.batches import Batches
 from comity.steps.tables.data_frames import (

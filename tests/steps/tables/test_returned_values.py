@@ -21,8 +21,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
-from comity.node.client.forms import PermittedOutput, TermForm
-from comity.steps.permits import restriction
+from comity.node.client.step_schemas import PermittedOutput, TermForm
+from comity.steps.enforcement import restriction
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.data_frames import ARROW, WantedTableType
 from comity.steps.tables.formats import Format, UnwritableError

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, WithheldForm
-from comity.steps.permits.restriction import restricted
+from comity.node.client.step_schemas import ModeForm, PermittedOutput, TermForm, WithheldForm
+from comity.steps.enforcement.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
 from comity.steps.tables.column_checks import with_empty_texts
 from comity.steps.tables.data_frames import concatenated

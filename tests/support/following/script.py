@@ -13,7 +13,7 @@ import polars as pl
 import comity
 from comity.node.client import NodeClient
 from comity.steps.storage.disk.asset_folder import read_sidecar
-from comity.steps.storage.port import Slot
+from comity.steps.storage.interfaces import Slot
 
 
 def in_warehouse(place, name, mode):

@@ -1,0 +1,498 @@
+"""Applies revocations, suspensions, failed checks and other adverse records to an ask, and decides who may revoke.
+
+An adverse record counts against an ask as soon as a voter holds it.
+An adverse record counts only if its author is entitled to it for that subject. So one liar's invented failure
+blocks nobody.
+
+- The issuer of a credential, or the holder that delegated it, can revoke it.
+- The writer, an owner, or an observer that policy names can report a failed check.
+- A proof of misbehaviour, or a newer epoch of a recognised coalition, needs no trust in its author.
+
+Spec: docs/spec/decision.md section 3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from typing import Final
+
+from comity.attestation.authority.findings import Finding, refuse, short, version_named
+from comity.attestation.authority.recognized_coalitions import is_replaced_by
+from comity.attestation.authority.signing import key_id
+from comity.attestation.evaluation.passed_checks import ASSET_CHECK
+from comity.attestation.evaluation.reporting_rights import (
+    ReportingRights,
+    credentials_above,
+    is_report,
+    may_report,
+    way_up,
+)
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import slot_of
+from comity.protocol.bodies.execution import Actuation, Ask, Intent, Observation, Verification
+from comity.protocol.bodies.governance import Credential, OwnerPolicy, Suspension
+from comity.protocol.bodies.outcome import Parameter
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.governance_index import (
+    NODES,
+    ORGANIZATION,
+    TAKING_BACK,
+    number_key,
+    signed_as,
+)
+from comity.protocol.decision_inputs.launch_tickets import is_second_run, ticket_named
+from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
+from comity.protocol.pooling.records import Offer
+from comity.protocol.serialization.kinds import kinds_with
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+
+_LAPSING: Final = kinds_with("lapses")
+_REVOCABLE: Final = kinds_with("revocable")
+
+ANCESTOR_FAILED: Final = "ancestor_failed"
+"""Claim of a report that marks an actuation, because an input of it was found wrong later."""
+OUT_OF_DATE: Final = "out_of_date"
+"""A withdrawal has reached a version: the check of its failed verification, the `cause` of a mark, and the finding."""
+
+
+@dataclass(frozen=True, slots=True)
+class AdverseEffects:
+    """The effect of the adverse records that count.
+
+    Attributes:
+        ids: the records, sorted; the vote names them.
+        struck: records that no longer count, with the code that says why.
+        against: findings by the id that they concern: the intent or one of its inputs.
+        added: records that take the place of others that were named.
+        overflows: the adverse records that count reach the number that a vote can name. The ask is refused.
+        marked: intents of earlier work whose authority was taken back later, and actuations with an input that was
+            found wrong later. The earlier work remains valid.
+    """
+
+    ids: tuple[bytes, ...] = ()
+    struck: Mapping[bytes, str] = field(default_factory=dict[bytes, str])
+    against: Mapping[bytes, tuple[Finding, ...]] = field(default_factory=dict[bytes, tuple[Finding, ...]])
+    added: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    overflows: bool = False
+    marked: frozenset[bytes] = frozenset()
+
+    def counts(self) -> bool:
+        return bool(self.ids or self.struck or self.against or self.marked)
+
+
+NOTHING = AdverseEffects()
+
+
+def is_out_of_date(adverse: AdverseEffects, version: bytes) -> bool:
+    """Whether a version was made under a list that has since excluded somebody, or from such a version."""
+    return any(finding.cause.code == OUT_OF_DATE for finding in adverse.against.get(version, ()))
+
+
+def says_out_of_date(body: object) -> bool:
+    """Whether the body of a report names a withdrawal as its cause."""
+    if isinstance(body, Observation):
+        return body.claim == ANCESTOR_FAILED and body.parameters.get("cause") == OUT_OF_DATE
+    return isinstance(body, Verification) and [check.code for check in body.checks] == [OUT_OF_DATE]
+
+
+def concerned_ids(records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecord | None) -> frozenset[bytes]:
+    """The ids that an adverse record must name to concern an ask.
+
+    They are the ids of the records that the ask relies on, of the intent and of the ask. The authorities over the
+    keys of intent and ask are included, too, and those of relied records that stop counting with their authority.
+    """
+    concerned = {record.id for record in records}
+    authorities = {
+        record.authority
+        for record in records
+        if record.authority is not None and record.header.kind in _LAPSING
+    }
+    for record in (intent, ask):
+        if record is not None:
+            concerned.add(record.id)
+            if record.authority is not None:
+                authorities.add(record.authority)
+    return frozenset(concerned | authorities)
+
+
+@dataclass(slots=True)
+class _Effects:
+    """The effects of adverse records, collected one record after the other."""
+
+    ids: list[bytes] = field(default_factory=list[bytes])
+    struck: dict[bytes, str] = field(default_factory=dict[bytes, str])
+    against: dict[bytes, tuple[Finding, ...]] = field(default_factory=dict[bytes, tuple[Finding, ...]])
+    added: dict[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    marked: set[bytes] = field(default_factory=set[bytes])
+
+
+def authorities_of_inputs(
+    relied: Mapping[bytes, AnyRecord], find: Callable[[bytes], AnyRecord | None]
+) -> dict[bytes, dict[bytes, AnyRecord]]:
+    """The authorities of each intent that is relied on, by the id of the intent.
+
+    They are the certificate over its key, its credential and the credentials above, if they are held. The inputs were
+    made under these authorities. If one of the authorities is taken back, the inputs are marked.
+    """
+    by_intent: dict[bytes, dict[bytes, AnyRecord]] = {}
+    for record in only(Intent, relied.values()):
+        named = (record.body.credential, record.authority)
+        first = [held for i in named if i is not None and (held := find(i)) is not None]
+        by_intent[record.id] = {link.id: link for link in first} | credentials_above(first, find)
+    return by_intent
+
+
+def weigh_adverse(
+    candidates: Iterable[AnyRecord],
+    intent: AnyRecord,
+    ask: VerifiedRecord[Ask] | None,
+    relied: Mapping[bytes, AnyRecord],
+    known: Mapping[bytes, AnyRecord],
+    speakers: ReportingRights,
+    now: int | None = None,
+) -> AdverseEffects:
+    """Sort out which candidates count, and what they do.
+
+    Revocations, running suspensions and conflicting records *strike* a record, which then no longer counts.
+    Credentials, tickets, observations and evidence under a struck authority are struck, too. An entitled report refuses
+    a version or the intent. Earlier work whose authority or input fell is only *marked*.
+
+    Args:
+        candidates: adverse records, rivals and successors that the voter holds, and what takes them back.
+        known: further records by id (authorities that the ask need not name).
+        now: the time to judge at if there is no ask.
+    """
+    everything = {**known, **relied, intent.id: intent}
+    if ask is not None:
+        everything[ask.id] = ask
+    concerned = concerned_ids(relied.values(), intent, ask)
+    # Reports about other records have no effect. A member that voted for a permit could otherwise fill later votes
+    # with reports about its own vote.
+    reported = {i for i, r in relied.items() if isinstance(r.body, Actuation | Observation)} | {intent.id}
+    effects = _Effects()
+    places, vouchers = _Places(relied.values()), only(Voucher, relied.values())
+    under = authorities_of_inputs(relied, everything.get)
+    # The relied records are compared with each other, too: anyone who judges again sees the same pairs.
+    whole = {**{r.id: r for r in candidates}, **relied}
+    t = ask.body.t if ask is not None else now
+    silent = _withdrawn_reports(whole, relied, speakers.links, t)
+    ordered = [whole[i] for i in sorted(whole) if i not in silent]
+    fallen: frozenset[bytes] = frozenset()
+    # Reports come last: a report has no effect if it was struck, or rests on an authority that was struck.
+    for reporting in (False, True):
+        for record in ordered:
+            if is_report(record) is not reporting or record.id in fallen:
+                continue
+            if record.id not in relied and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
+                # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
+                continue
+            if is_a(record, Misbehaviour):
+                hit = _apply_proof(record, relied, ask, effects)
+            elif is_a(record, RecognisedEpoch):
+                hit = _strike_superseded_vouchers(record, vouchers, relied, effects, t)
+            elif record.is_adverse():
+                subjects = reported if reporting else concerned
+                hit = _apply_to_subjects(record, subjects, everything, speakers, effects, t)
+                hit = _mark_intents(record, under, everything, effects, t) or hit
+            elif is_a(record, Intent):
+                hit = _refuse_second_run(record, intent, relied, effects)
+            else:
+                hit = places.effect_of(record, effects)
+            if hit and record.id not in relied:
+                effects.ids.append(record.id)
+        if not reporting:
+            _strike_under_struck_authorities(relied.values(), effects.struck)
+            fallen = frozenset(effects.struck)
+    overflows = len(effects.ids) >= ADVERSE_PER_VOTE_MAX
+    return AdverseEffects(
+        tuple(sorted(effects.ids)),
+        effects.struck,
+        effects.against,
+        effects.added,
+        overflows,
+        frozenset(effects.marked),
+    )
+
+
+def _withdrawn_reports(
+    whole: Mapping[bytes, AnyRecord],
+    relied: Mapping[bytes, AnyRecord],
+    links: Mapping[bytes, AnyRecord],
+    t: int | None,
+) -> frozenset[bytes]:
+    """The reports among the candidates that were taken back, or whose author's authority was taken back.
+
+    These reports have no effect and no vote names them. Anyone who judges again needs neither the reports nor the
+    records that took them back. A report that the ask itself names is different: it is struck, and the vote names the
+    record that took it back.
+    The organization, the signing key or a key above it may take a record back. A suspension counts until its end.
+    """
+    about: dict[bytes, list[AnyRecord]] = {}
+    for record in whole.values():
+        if record.header.kind in TAKING_BACK:
+            for subject in record.header.subject:
+                about.setdefault(subject, []).append(record)
+    if not about:
+        return frozenset()
+    silent: set[bytes] = set()
+    for record_id, record in whole.items():
+        if record_id in relied or not is_report(record):
+            continue
+        way = way_up(record, links)
+        if any(takes_back(taking, step, links, t) for step in way for taking in about.get(step.id, ())):
+            silent.add(record_id)
+    return frozenset(silent)
+
+
+def _number_of(record: AnyRecord) -> object | None:
+    """Only governance records have a number key here, so votes that share a name are not rivals."""
+    return number_key(record) if record.record.kind.log == "governance" else None
+
+
+class _Places:
+    """The relied records by number, by slot and by name of an owner policy. Each of them admits one valid record."""
+
+    def __init__(self, relied: Iterable[AnyRecord]) -> None:
+        self._numbered: dict[object, list[AnyRecord]] = {}
+        self._policies: dict[tuple[str, str], list[AnyRecord]] = {}
+        for record in relied:
+            for key in (_number_of(record), slot_of(record)):
+                if key is not None:
+                    self._numbered.setdefault(key, []).append(record)
+            if isinstance(record.body, OwnerPolicy):
+                self._policies.setdefault((record.member, record.header.name), []).append(record)
+
+    def effect_of(self, record: AnyRecord, effects: _Effects) -> bool:
+        """Strike relied records that conflict with a record. Returns whether the record had an effect.
+
+        If two records have the same number or the same slot, both are struck. An owner policy with a higher number
+        strikes the lower one and takes its place.
+        """
+        hit = False
+        for key, code in ((_number_of(record), "rivalled"), (slot_of(record), "slot_twice")):
+            if key is None:
+                continue
+            for other in self._numbered.get(key, ()):
+                if other.id != record.id:
+                    effects.struck[other.id] = effects.struck[record.id] = code
+                    hit = True
+        if isinstance(record.body, OwnerPolicy):
+            for other in self._policies.get((record.member, record.header.name), ()):
+                if other.header.number < record.header.number:
+                    effects.struck.setdefault(other.id, "superseded")
+                    effects.added[record.id] = record
+                    hit = True
+        return hit
+
+
+def _apply_to_subjects(
+    record: AnyRecord,
+    concerned: AbstractSet[bytes],
+    everything: Mapping[bytes, AnyRecord],
+    speakers: ReportingRights,
+    effects: _Effects,
+    t: int | None,
+) -> bool:
+    """Apply an adverse record to the records that it names, if its author is entitled to it.
+
+    A revocation or suspension strikes its subject. A report strikes an observation, marks a version whose input was
+    found wrong, and otherwise refuses its subject. Returns whether the adverse record had an effect.
+    The subject's organization, its signing key and the keys above may revoke it, or suspend it until after t. Its
+    member, a version's owners and policy's observers may report: persons and agents only within their credential.
+    """
+    hit = False
+    for subject in record.header.subject:
+        target = everything.get(subject)
+        if subject not in concerned or target is None:
+            continue
+        if record.header.kind in TAKING_BACK:
+            # A repeated revocation has no effect, so nobody can make a decision overflow by repeating it.
+            code = "revoked" if record.header.kind == "revocation" else "suspended"
+            is_new = effects.struck.get(subject) not in (code, "revoked")
+            if is_new and takes_back(record, target, everything, t):
+                effects.struck[subject] = code
+                hit = True
+        elif record.header.outcome is not None and may_report(record, target, speakers):
+            # A repeated report on an observation and a repeated mark have no effect, for the same reason.
+            if isinstance(target.body, Observation):
+                hit = hit or subject not in effects.struck
+                effects.struck.setdefault(subject, record.header.outcome)
+                continue
+            is_version = isinstance(target.body, Actuation)
+            if is_version and speakers.edition >= Edition.FOURTH and says_out_of_date(record.body):
+                earlier = effects.against.get(subject, ())
+                if all(finding.cause.code != OUT_OF_DATE for finding in earlier):
+                    finding = refuse("out_of_date", member=record.member, **version_named(target))
+                    effects.against[subject], hit = (*earlier, finding), True
+                continue
+            if is_mark(record, target):
+                hit = hit or subject not in effects.marked
+                effects.marked.add(subject)
+                continue
+            about = version_named(target) | _name_of_failed_check(record)
+            code = f"{record.header.kind}_{record.header.outcome}"
+            finding = refuse(code, member=record.member, **about)
+            effects.against[subject] = (*effects.against.get(subject, ()), finding)
+            hit = True
+    return hit
+
+
+def _name_of_failed_check(report: AnyRecord) -> dict[str, Parameter]:
+    """The check that a report names as its source, if it names one. If it names several, the first."""
+    name: object = None
+    if isinstance(report.body, Verification) and report.body.checks:
+        name = report.body.checks[0].code
+    elif isinstance(report.body, Observation) and report.body.claim == ASSET_CHECK:
+        name = report.body.parameters.get("check")
+    return {"check": name} if isinstance(name, str) else {}
+
+
+def is_mark(report: AnyRecord, target: AnyRecord) -> bool:
+    """Whether a report only marks an actuation, because an input of the actuation was found wrong later."""
+    says = isinstance(report.body, Observation) and report.body.claim == ANCESTOR_FAILED
+    return says and isinstance(target.body, Actuation)
+
+
+def _mark_intents(
+    record: AnyRecord,
+    under: Mapping[bytes, Mapping[bytes, AnyRecord]],
+    everything: Mapping[bytes, AnyRecord],
+    effects: _Effects,
+    t: int | None,
+) -> bool:
+    """Mark the intents whose authority this record takes back. Returns whether an intent was newly marked.
+
+    A revocation counts, or a suspension that runs at t, by the authority's organization, signer, or a key above that.
+    """
+    subjects = frozenset(record.header.subject)
+    hit = {
+        intent
+        for intent, authorities in under.items()
+        if intent not in effects.marked
+        and any(takes_back(record, authorities[i], everything, t) for i in subjects & authorities.keys())
+    }
+    effects.marked |= hit
+    return bool(hit)
+
+
+def _apply_proof(
+    proof: VerifiedRecord[Misbehaviour],
+    relied: Mapping[bytes, AnyRecord],
+    ask: VerifiedRecord[Ask] | None,
+    effects: _Effects,
+) -> bool:
+    """Apply a proof of misbehaviour to the records that it shows. Returns whether the proof had an effect.
+
+    The proof was verified together with both records, so it needs no trust in its author. If several proofs show the
+    same thing, the first has the effect.
+
+    Two contradicting votes have no effect here: certificates that carry them stay valid. The two votes count against
+    the member that cast them, and are looked at before the work begins (docs/spec/decision.md section 7).
+    """
+    hit = False
+    for subject in proof.header.subject:
+        target = relied.get(subject)
+        if proof.body.rule == "two_actuations" and target is not None and slot_of(target) is not None:
+            hit = hit or effects.struck.get(subject) != "slot_twice"
+            effects.struck[subject] = "slot_twice"
+        elif proof.body.rule == "two_asks" and ask is not None and subject == ask.id:
+            finding = refuse("asked_twice", member=ask.member)
+            earlier = effects.against.get(ask.body.intent, ())
+            if finding not in earlier:
+                effects.against[ask.body.intent] = (*earlier, finding)
+                hit = True
+    return hit
+
+
+def _strike_superseded_vouchers(
+    later: VerifiedRecord[RecognisedEpoch],
+    vouchers: Iterable[VerifiedRecord[Voucher]],
+    relied: Mapping[bytes, AnyRecord],
+    effects: _Effects,
+    t: int | None,
+) -> bool:
+    """Strike the vouchers from before an epoch of their coalition. Returns whether one was newly struck.
+
+    Only the verified, direct successor of a voucher's epoch counts. It must have begun at t, unless t is None.
+    """
+    ended = [
+        voucher.id
+        for voucher in vouchers
+        if voucher.id not in effects.struck
+        and voucher.body.statement.epoch in later.header.subject
+        and is_replaced_by(voucher.body, later.body, relied.get, t)
+    ]
+    effects.struck.update(dict.fromkeys(ended, "superseded"))
+    return bool(ended)
+
+
+def _refuse_second_run(
+    record: VerifiedRecord[Intent], intent: AnyRecord, relied: Mapping[bytes, AnyRecord], effects: _Effects
+) -> bool:
+    """Refuse an intent if another run used its launch ticket, which is for one run.
+
+    Returns whether a finding was added. One finding per intent is enough.
+    This applies only if the ticket names no run, and both intents are of one member.
+    """
+    ticket = relied.get(ticket_named(intent) or b"")
+    earlier = effects.against.get(intent.id, ())
+    if ticket is None or not is_second_run(intent, record, ticket):
+        return False
+    if any(finding.cause.code == "ticket_used" for finding in earlier):
+        return False
+    finding = refuse("ticket_used", ticket=short(ticket.id), run=record.body.run.run)
+    effects.against[intent.id] = (*earlier, finding)
+    return True
+
+
+def _strike_under_struck_authorities(relied: Iterable[AnyRecord], struck: dict[bytes, str]) -> None:
+    """Strike every record whose authority is struck, down the whole chain of authorities."""
+    records = [r for r in relied if r.authority is not None and r.header.kind in _LAPSING]
+    for _ in range(CHAIN_MAX + 1):
+        fallen = [r for r in records if r.id not in struck and r.authority in struck]
+        if not fallen:
+            return
+        for record in fallen:
+            struck[record.id] = struck[record.authority or b""]
+
+
+def may_take_back(target: AnyRecord, links: Mapping[bytes, AnyRecord]) -> frozenset[tuple[str, bytes]]:
+    """The keys that may take a record back, as pairs of member and key id.
+
+    `ORGANIZATION` stands for the organization's own key, and `NODES` for the keys of its nodes.
+
+    Args:
+        links: records by id, among them the target's chain.
+    """
+    # A member must be able to withdraw a voucher or an offer after its node has got a new key.
+    keys = {ORGANIZATION, NODES if isinstance(target.body, Voucher | Offer) else target.header.key}
+    above = target.authority
+    while above is not None and (link := links.get(above)) is not None:
+        if isinstance(link.body, Credential):
+            keys.add(key_id(link.body.key))
+        above = link.authority
+    return frozenset((target.member, key) for key in keys)
+
+
+def takes_back(
+    record: AnyRecord, target: AnyRecord, everything: Mapping[bytes, AnyRecord], t: int | None
+) -> bool:
+    """Whether a record revokes another record that it names, or suspends it at t, and is entitled to it.
+
+    The organization itself is entitled, the key that signed the target, and every key above it in its chain.
+    Any node of the member may take back a voucher or an offer. Nobody can take back votes, permits or versions.
+
+    Args:
+        everything: records by id, among them the target's chain.
+        t: the time to judge at. If it is None, every suspension counts, whenever it ends.
+    """
+    if record.header.kind not in TAKING_BACK or target.header.kind not in _REVOCABLE:
+        return False
+    if isinstance(record.body, Suspension) and t is not None and t >= record.body.until:
+        return False
+    if target.id not in record.header.subject or record.member != target.member:
+        return False
+    return not may_take_back(target, everything).isdisjoint(signed_as(record))

@@ -1,0 +1,159 @@
+"""Judges inputs from another coalition (crossings): the tier and owners that rules see, and missing vouchers.
+
+Only another coalition of the output's writer has records of such data.
+A crossing is the writer's own word, so it can only add to what voters demand: owners, classes and restrictions. Rules
+see it with tier 0 and weight 0, unless the writer is the only member, or a recognised coalition vouches for it.
+
+Spec: docs/spec/crossing.md section 2, and docs/spec/recognition.md section 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from comity.attestation.authority.findings import Finding, defer, refuse, short
+from comity.attestation.evaluation.evaluation_context import Case, Governance
+from comity.attestation.evaluation.lineage import Input
+from comity.attestation.evaluation.owners import Source, was_member
+from comity.attestation.evaluation.recognition import (
+    Key,
+    classes_behind,
+    covers,
+    key_of,
+    keys_in,
+    translated,
+    untranslated,
+    vouchers_among,
+)
+from comity.protocol.bodies.execution import Actuation, Crossing, Intent, ItemClass
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.serialization.verified import AnyRecord, is_a
+
+LACKS_NAMED_MAX: Final = 4
+"""Inputs without a voucher that the judgement of one class names. A vote has some 450 bytes for each class."""
+
+
+@dataclass(frozen=True, slots=True)
+class CrossingSource:
+    """A crossing as a source of an output. `asset` is its name, or else says that it has none."""
+
+    asset: str
+    state: GovernanceState
+    marked: bool
+    is_named: bool = False
+    needs: Key | None = None
+    """The voucher that would count for it."""
+
+
+class Vouchers:
+    """The vouchers that count in one judgement."""
+
+    def __init__(self, case: Case, relied: Mapping[bytes, AnyRecord]) -> None:
+        self._case, t = case, case.ask.body.t
+        self.recognitions = case.governance.recognitions(t)
+        self.held = (
+            vouchers_among(relied, case.governance, t).keys() if self.recognitions else frozenset[Key]()
+        )
+        self._behind: dict[tuple[bytes, str], set[Key]] = {}
+
+    def has(self, key: Key) -> bool:
+        return key in self.held or key[2] in self._case.foreseen
+
+    def lacking(self, group: ItemClass, sources: Sequence[Source]) -> list[Finding]:
+        """The reasons why `input_vouched` is false for a class; empty if it is true."""
+        lacks = {
+            source.asset: lack for source in sources if (lack := self._voucher_problem(source)) is not None
+        }
+        if not sources:
+            return [defer("input_not_vouched", input=group.asset)]
+        return [lacks[name] for name in sorted(lacks)[:LACKS_NAMED_MAX]]
+
+    def _voucher_problem(self, source: Source) -> Finding | None:
+        keys: Iterable[Key] = ()
+        if isinstance(source, CrossingSource) and source.needs is not None:
+            keys = (source.needs,)
+        elif isinstance(source, CrossingSource) or not source.state.vouched:
+            return defer("input_not_vouched", input=source.asset)
+        elif isinstance(source, Input):
+            keys = self._keys_behind(source.actuation.body)
+        if missing := [key for key in keys if not self.has(key)]:
+            carrier, coalition, _ = min(missing)
+            if coalition not in self.recognitions:
+                return defer("input_not_vouched", input=source.asset)
+            name = self.recognitions[coalition].name
+            return defer("voucher_missing", input=source.asset, coalition=name, member=carrier)
+        return None
+
+    def _keys_behind(self, version: Actuation) -> set[Key]:
+        which, intent = (version.intent, version.asset), self._case.relied.get(version.intent)
+        if which not in self._behind and is_a(intent, Intent):
+            self._behind[which] = keys_in(intent, classes_behind(intent.body, version.asset))
+        return self._behind.get(which, set())
+
+
+def crossing_sources(case: Case, group: ItemClass, vouchers: Vouchers) -> list[CrossingSource]:
+    """The crossings of a class as rules see them: with the writer as an owner, and the data class of their name.
+
+    A recognised coalition's voucher, held or foreseen by a dry run, gives its weight and at most the recognised tier.
+    Otherwise both are 0, except in a coalition of one. Only a named crossing gains the writer as an owner.
+    """
+    governance, sources = case.governance, list[CrossingSource]()
+    for crossing in group.crossings:
+        rules = governance.rules_for(crossing.asset) if crossing.asset else []
+        named = {rule.data_class for rule in rules}
+        state = msgspec.structs.replace(
+            crossing.state,
+            owners=tuple(sorted({*crossing.state.owners, *([case.intent.member] if crossing.asset else [])})),
+            data_classes=tuple(sorted({*crossing.state.data_classes, *named})),
+        )
+        key, vouched = key_of(case.intent, group, crossing), crossing.vouched
+        has_voucher = key is not None and vouchers.has(key)
+        if has_voucher and vouched is not None and vouched.coalition in vouchers.recognitions:
+            tier = min(vouched.state.tier, vouchers.recognitions[vouched.coalition].tier)
+            state = msgspec.structs.replace(state, tier=tier, weight=vouched.state.weight)
+        elif len(governance.epoch.members) > 1:
+            state = msgspec.structs.replace(state, tier=0, weight=0)
+        sources.append(
+            CrossingSource(_name(crossing), state, crossing.marked, crossing.asset is not None, key)
+        )
+    return sources
+
+
+def as_stated(case: Case, group: ItemClass) -> list[CrossingSource]:
+    """The crossings of a class with the tier that their writer states, and the owners that can allow a lower one."""
+    sources: list[CrossingSource] = []
+    for crossing in group.crossings:
+        owners = heard_here(case.governance, crossing.state.owners)
+        state = msgspec.structs.replace(crossing.state, owners=owners)
+        sources.append(CrossingSource(_name(crossing), state, crossing.marked))
+    return sources
+
+
+def crossing_findings(case: Case, group: ItemClass) -> Iterator[Finding]:
+    """Refuse a crossing under the name of another member's asset, or with less than a recognised coalition states."""
+    recognitions = case.governance.recognitions(case.ask.body.t) if group.crossings else {}
+    epoch = case.governance.epoch
+    for crossing in group.crossings:
+        if (stated := crossing.vouched) is not None and (recognition := recognitions.get(stated.coalition)):
+            if names := untranslated(stated.state, recognition):
+                yield refuse("class_untranslated", coalition=recognition.name, name=", ".join(names)[:255])
+            elif not covers(crossing.state, translated(stated.state, recognition, epoch.members)):
+                yield refuse("crossing_altered", coalition=recognition.name)
+        if crossing.asset is not None and epoch.writer_of(crossing.asset) != case.intent.member:
+            yield refuse("not_the_writer", asset=crossing.asset, member=case.intent.member)
+
+
+def heard_here(governance: Governance, owners: tuple[str, ...]) -> tuple[str, ...]:
+    """The owners that a coalition hears. Those that were never its members are heard in another one."""
+    if governance.edition < Edition.THIRD:
+        return owners
+    return tuple(owner for owner in owners if was_member(governance.epochs.values(), owner))
+
+
+def _name(crossing: Crossing) -> str:
+    return crossing.asset or f"crossing {short(crossing.origin)}"

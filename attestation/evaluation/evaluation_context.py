@@ -1,0 +1,234 @@
+"""Defines the input and result of `judge`: an ask with its records (`Case`), the policies in force, and `Judgement`.
+
+A case is complete, and the judgement uses nothing else. Two peers that hold the same case reach the same judgement to
+the byte (law 3).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.evaluation.reporting_rights import ReportingRights
+from comity.attestation.policy.engine import CodeFacts
+from comity.attestation.policy.exports import lines_of
+from comity.attestation.policy.rules import CompiledRules
+from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent
+from comity.protocol.bodies.governance import AssetRule, Export, Policy, Recognition, Taxonomy
+from comity.protocol.bodies.outcome import Need, Outcome
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.pooling.records import is_for_questions, is_of_another
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import Code, Digest, Natural
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
+
+if TYPE_CHECKING:
+    from comity.attestation.evaluation.lineage import Input
+
+
+@dataclass(frozen=True, slots=True)
+class CompiledPolicy:
+    """A policy that the epoch names, compiled, and the edition by which it is read.
+
+    Attributes:
+        coalition: the id of its coalition, for a policy with tables. Its entries for answers and pooled figures
+            cover only the questions of that coalition: the members of two studies learn nothing of each other.
+    """
+
+    digest: bytes
+    policy: Policy
+    rules: CompiledRules
+    edition: Edition
+    coalition: bytes = b""
+
+    def rule_for(self, asset: str) -> AssetRule | None:
+        """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
+        if self.edition >= Edition.THIRD:
+            asset = source_of(asset) or asset
+        if self.policy.tables and is_of_another(asset, self.coalition):
+            others = tuple(entry for entry in self.policy.assets if not is_for_questions(entry.pattern))
+            return msgspec.structs.replace(self.policy, assets=others).entry_for(asset)
+        return self.policy.entry_for(asset)
+
+    def export_for(self, asset: str) -> Export | None:
+        """The export of an asset's entry. Extracts and pooled figures have none: other terms list their columns."""
+        if self.edition < Edition.SIXTH:
+            return None
+        if source_of(asset):
+            return None
+        if is_for_questions(asset):
+            return None
+        rule = self.rule_for(asset)
+        return rule.export if rule is not None else None
+
+    def columns_of(self, purpose: str) -> frozenset[str]:
+        """The columns that a purpose names as needed."""
+        return frozenset(
+            column for entry in self.policy.purposes if entry.name == purpose for column in entry.columns
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Governance:
+    """The governance in force: an epoch with its taxonomy and policies, and the chain of epochs.
+
+    Attributes:
+        engine: the id of the engine that judges, by the rules of `edition`.
+    """
+
+    epoch: EpochState
+    epochs: Mapping[bytes, EpochState]
+    taxonomy: Taxonomy
+    bundles: tuple[CompiledPolicy, ...]
+    engine: bytes
+    edition: Edition
+
+    @property
+    def observers(self) -> frozenset[str]:
+        return frozenset(member for bundle in self.bundles for member in bundle.policy.observers)
+
+    @property
+    def sentences(self) -> dict[str, str]:
+        """The sentences for people that the policies give their rules, by the id of the rule."""
+        return {rule: text for bundle in self.bundles for rule, text in bundle.policy.sentences.items()}
+
+    def rules_for(self, asset: str) -> list[AssetRule]:
+        rules = (bundle.rule_for(asset) for bundle in self.bundles)
+        return [rule for rule in rules if rule is not None]
+
+    def exports_for(self, asset: str) -> list[Export]:
+        exports = (bundle.export_for(asset) for bundle in self.bundles)
+        return [export for export in exports if export is not None]
+
+    def list_for(self, asset: str) -> tuple[str, ...] | None:
+        """The columns that all lists of an export have; None if no policy has a list for the asset."""
+        lists = [lines_of(export) for export in self.exports_for(asset) if not export.any_column]
+        if not lists:
+            return None
+        return tuple(name for name in lists[0].export.columns if all(lines.lists(name) for lines in lists))
+
+    def governs(self, asset: str) -> bool:
+        """Whether a policy in force has a rule for an asset."""
+        return any(bundle.rule_for(asset) is not None for bundle in self.bundles)
+
+    def recognitions(self, t: int) -> dict[bytes, Recognition]:
+        """The coalitions that are recognised at t, by id. If several entries name one, the first counts."""
+        policies = (bundle.policy for bundle in self.bundles if self.edition >= Edition.FOURTH)
+        first: dict[bytes, Recognition] = {}
+        for recognition in (entry for policy in policies for entry in policy.recognises):
+            first.setdefault(recognition.coalition, recognition)
+        return {i: entry for i, entry in first.items() if not 0 < entry.not_after <= t}
+
+
+@dataclass(frozen=True, slots=True)
+class AssumedNeeds:
+    """Suppositions of a dry run: it treats these needs as met, to find out whether that would help."""
+
+    approvals: frozenset[str] = frozenset()
+    tier: int = 0
+    fresh: bool = False
+    weight: bool = False
+    ticket: bool = False
+    trust: frozenset[str] = frozenset()
+    reviews: frozenset[tuple[str, str]] = frozenset()
+    """Reviews by persons, each with a class and a member. Either may be empty."""
+    inputs: tuple[Input, ...] = ()
+    """Inputs that every class reads beside those of the intent, as if they had been made under a permit."""
+
+    def reviewed(self, writer: str, owners: Iterable[str]) -> CodeFacts:
+        """The facts of the supposed reviews. A review without a member is supposed of the writer and of each owner."""
+        members = {
+            name for _, member in self.reviews for name in ((member,) if member else (writer, *owners))
+        }
+        return CodeFacts(
+            reviewers=tuple(f"spiffe://{member}/reviewer" for member in members),
+            reviewer_members=tuple(members),
+            reviews=tuple(name for name, _ in self.reviews if name),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One ask, ready to be judged.
+
+    Attributes:
+        relied: exactly the favourable records that the ask names, by id.
+        candidates: adverse records, rivals and successors that this voter holds.
+        known: records that vouch for keys and that an ask need not name, by id.
+        links: the credentials above the keys of persons and agents among the candidates, by id.
+        granted: suppositions of a dry run; empty in every vote.
+        foreseen: the entries of crossings whose vouchers a dry run expects; empty in every vote.
+    """
+
+    governance: Governance
+    intent: VerifiedRecord[Intent]
+    ask: VerifiedRecord[Ask]
+    relied: Mapping[bytes, AnyRecord]
+    candidates: tuple[AnyRecord, ...] = ()
+    known: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    granted: AssumedNeeds = AssumedNeeds()
+    foreseen: frozenset[bytes] = frozenset()
+
+    def speakers(self) -> ReportingRights:
+        governance = self.governance
+        return ReportingRights(
+            governance.epoch, governance.taxonomy, governance.observers, self.links, governance.edition
+        )
+
+
+class BundleWorking(Form, frozen=True):
+    """The outcome that one bundle, or the rules of one owner, gave for one class of items."""
+
+    bundle: Digest
+    outcome: Outcome
+
+
+class ClassWorking(Form, frozen=True):
+    """How the judgement of one class came about."""
+
+    judgement: ClassJudgement
+    supports: tuple[tuple[str, str, Natural], ...] = ()
+    bundles: tuple[BundleWorking, ...] = ()
+    approvals: tuple[str, ...] = ()
+    input_checks: tuple[str, ...] = ()
+    tier: Natural = 0
+    executables: Natural = 0
+    freshness: Code = "none"
+    statements: tuple[Digest, ...] = ()
+    """The statements about the code that count."""
+
+
+class Working(Form, frozen=True):
+    """The full working of a vote, whose digest the vote carries."""
+
+    classes: tuple[ClassWorking, ...]
+    adverse: tuple[Digest, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Judgement:
+    """The content of a vote, and the working behind it.
+
+    Attributes:
+        expires: the earliest end of the lease, of a credential, a ticket or an approval that it rests on.
+    """
+
+    classes: tuple[ClassJudgement, ...]
+    adverse: tuple[bytes, ...]
+    working: Working
+    expires: int
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """The judgement could not be made here: this voter abstains, and abstention supports nothing (law 4)."""
+
+    code: str
+    detail: str = ""
+    needs: tuple[Need, ...] = ()

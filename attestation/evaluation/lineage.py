@@ -1,0 +1,240 @@
+"""Checks an input against its permit and start, gives its governance state, and refuses inputs of another preview.
+
+An input counts if its actuation was promoted exactly as its permit allowed, and the certificate of the permit is
+valid. The governance state then comes from the voters, not from the writer. By induction no ancestor needs to be read
+(docs/spec/lineage.md section 3).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import msgspec
+
+from comity.attestation.authority.credentials import ReliedRecords
+from comity.attestation.authority.epochs import EpochState, successor_of
+from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
+from comity.attestation.authority.signing import ED25519, verify_signature
+from comity.attestation.evaluation.claims import PermittedItem, item_filled
+from comity.attestation.evaluation.owners import (
+    Source,
+)
+from comity.attestation.evaluation.tally import is_superseded, permit_problem
+from comity.protocol.bodies.execution import Actuation, Claim, Intent, ItemClass, Permit, Start
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.bodies.outcome import Need, Obligation, Outcome, union
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition
+from comity.protocol.decision_inputs.evidence import output_statement
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+
+Epochs: TypeAlias = Mapping[bytes, EpochState]
+CertificateProblem: TypeAlias = Callable[
+    [VerifiedRecord[Permit], VerifiedRecord[Intent], ReliedRecords, EpochState], Finding | None
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Parent:
+    """A version that the same work makes first, under the same permit, if `outcome` allows it."""
+
+    asset: str
+    outcome: Outcome
+    state: GovernanceState
+    marked: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """An input whose actuation and certificate check."""
+
+    actuation: VerifiedRecord[Actuation]
+    state: GovernanceState
+    marked: bool = False
+    """An authority under which the input was made was taken back later, or one of its own inputs was found wrong."""
+
+    @property
+    def asset(self) -> str:
+        return self.actuation.body.asset
+
+
+class Certificates:
+    """Checks permits against a fixed set of records, each permit once: it may cover thousands of versions."""
+
+    def __init__(self, held: ReliedRecords) -> None:
+        self.held = held
+        self._found: dict[tuple[bytes, bytes], Finding | None] = {}
+
+    def problem(
+        self,
+        permit: VerifiedRecord[Permit],
+        intent: VerifiedRecord[Intent],
+        held: Mapping[bytes, AnyRecord],
+        epoch: EpochState,
+    ) -> Finding | None:
+        """As `permit_problem`. The permit names its epoch."""
+        if held is not self.held:
+            raise LocalProtocolError("the certificate cache was built for a different set of records")
+        which = (permit.id, intent.id)
+        if which not in self._found:
+            self._found[which] = permit_problem(permit, intent, held, epoch)
+        return self._found[which]
+
+
+def read_input(
+    actuation_id: bytes, certificates: Certificates, epochs: Epochs, edition: Edition
+) -> Input | Finding:
+    """Check one input through the records that an ask relies on.
+
+    If a record is missing, the input is deferred, and the finding names the record. If the input contradicts its own
+    permit, it is refused.
+    It is also refused if its permit lacks valid votes, or was given too long after the next epoch was drafted.
+    """
+    relied = certificates.held
+    actuation = relied.get(actuation_id)
+    if actuation is None:
+        return defer("lineage_missing", Need(code="record", parameters={"id": short(actuation_id)}))
+    state = actuation.header.governance
+    if not is_a(actuation, Actuation) or state is None or actuation.header.outcome != "promoted":
+        return refuse("input_not_promoted", id=short(actuation_id), **version_named(actuation))
+    body = actuation.body
+    for wanted in (body.permit, body.intent, body.start):
+        if wanted not in relied:
+            need = Need(code="record", parameters={"id": short(wanted)})
+            return defer("lineage_missing", need, **version_named(actuation))
+
+    def usable(
+        permit: VerifiedRecord[Permit], intent: VerifiedRecord[Intent], held: ReliedRecords, epoch: EpochState
+    ) -> Finding | None:
+        problem = certificates.problem(permit, intent, held, epoch)
+        late_s = BOUNDS[edition].late_s
+        if problem is None and is_superseded(permit.body, successor_of(epoch, epochs), late_s):
+            return refuse("permit_superseded", id=short(permit.id))
+        return problem
+
+    problem = actuation_problem(actuation, relied[body.permit], relied[body.intent], relied, epochs, usable)
+    return problem or Input(actuation, state)
+
+
+def actuation_problem(
+    actuation: VerifiedRecord[Actuation],
+    permit: AnyRecord,
+    intent: AnyRecord,
+    held: Mapping[bytes, AnyRecord],
+    epochs: Epochs,
+    certificate_problem: CertificateProblem = permit_problem,
+) -> Finding | None:
+    """Why an actuation is not what a sound permit allowed, or None.
+
+    The work must have started before the permit expired, within the intent's attempts. The version must fill a
+    permitted slot, with allowed columns and inputs, the claim's state, and the signature of an attested context.
+
+    Args:
+        certificate_problem: `permit_problem`, or a function that asks more, or remembers its answers.
+    """
+    if not is_a(permit, Permit) or not is_a(intent, Intent):
+        return refuse("lineage_wrong", asset=actuation.body.asset)
+    epoch = epochs.get(permit.body.epoch)
+    if epoch is None:
+        return refuse("epoch_unknown", asset=actuation.body.asset)
+    if actuation.header.coalition != epoch.coalition:
+        return refuse("lineage_foreign", asset=actuation.body.asset)
+    problem = certificate_problem(permit, intent, held, epoch)
+    if problem is not None:
+        return problem
+    problem = _start_problem(actuation, permit, intent.body, held)
+    if problem is not None:
+        return problem
+    permitted = item_filled(actuation.body, intent.body, permit.body)
+    if permitted is None or actuation.member != intent.member:
+        return refuse("not_permitted", asset=actuation.body.asset)
+    return _content_problem(actuation, permitted, held)
+
+
+def _start_problem(
+    actuation: VerifiedRecord[Actuation], permit: VerifiedRecord[Permit], intent: Intent, held: ReliedRecords
+) -> Finding | None:
+    """Why an actuation's start does not carry it, or None: same work, under the permit, before its end."""
+    body = actuation.body
+    start = held.get(body.start)
+    if start is None:
+        return refuse("start_missing", asset=body.asset)
+    work = start.body
+    if not isinstance(work, Start) or start.member != actuation.member:
+        return refuse("start_foreign", asset=body.asset)
+    same = (body.permit, body.intent, body.asset, body.attempt)
+    if (work.permit, work.intent, work.asset, work.attempt) != same or not work.covers(body.partition):
+        return refuse("start_foreign", asset=body.asset)
+    if start.header.at >= permit.body.expires:
+        return refuse("permit_expired", asset=body.asset)
+    if body.attempt > intent.attempts_max:
+        return refuse("attempts_used", asset=body.asset)
+    return None
+
+
+def _is_of_parent(
+    version: AnyRecord | None, child: VerifiedRecord[Actuation], intent: Intent, group: ItemClass
+) -> bool:
+    """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
+    if not is_a(version, Actuation) or version.header.outcome != "promoted":
+        return False
+    parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
+    return version.body.permit == child.body.permit and version.body.asset in parents
+
+
+def _content_problem(
+    actuation: VerifiedRecord[Actuation], permitted: PermittedItem, held: Mapping[bytes, AnyRecord]
+) -> Finding | None:
+    """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None.
+
+    An input that the intent does not list must be a promoted version of a parent class, under the same permit. A
+    signature is needed only if the claim names a context key.
+    """
+    body, group, claim = actuation.body, permitted.group, permitted.claim
+    if beyond := permitted.columns_beyond(body.content.columns):
+        return refuse("column_not_permitted", asset=body.asset, column=beyond[0])
+    others = set(body.inputs).difference(group.inputs)
+    if others:
+        others -= group.all_inputs()
+    if any(not _is_of_parent(held.get(other), actuation, permitted.intent, group) for other in others):
+        return refuse("lineage_wrong", asset=body.asset)
+    if actuation.header.governance != state_after(claim):
+        return refuse("governance_state_wrong", asset=body.asset)
+    if actuation.header.realm != claim.state.realm:
+        return refuse("governance_state_wrong", asset=body.asset)
+    if actuation.header.outcome == "promoted" and lacks_signature(body, claim):
+        return refuse("output_unsigned", asset=body.asset)
+    return None
+
+
+def lacks_signature(body: Actuation, claim: Claim) -> bool:
+    """Whether the voters have attested the key of a context, and that key has not signed the content."""
+    if not claim.state.context_key:
+        return False
+    content, key = body.content, PublicKey(suite=ED25519, value=claim.state.context_key)
+    message = output_statement(body.asset, body.partition, content.digest, content.size, content.bound_by)
+    return not verify_signature(key, message, body.signature)
+
+
+def state_after(claim: Claim) -> GovernanceState:
+    """The governance state of an output under a claim: the obligations are added to the restrictions."""
+    return with_obligations(claim.state, claim.obligations)
+
+
+def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
+    """A governance state whose restrictions have these obligations, too, as an output has it."""
+    return msgspec.structs.replace(
+        state, restrictions=union(state.restrictions, obligations), context_key=b""
+    )
+
+
+def realm_problem(realm: str, inputs: Iterable[Source]) -> Finding | None:
+    """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
+    for source in inputs:
+        if source.state.realm not in (PRODUCTION, realm):
+            return refuse("preview_input", asset=source.asset, realm=source.state.realm)
+    return None

@@ -1,0 +1,114 @@
+"""Decides who owns an output after waivers, whose consent it needs, and whether owners allow a lower trust tier."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Protocol
+
+from comity.attestation.authority.credentials import ReliedRecords
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.findings import Finding, defer
+from comity.protocol.bodies.execution import Transition
+from comity.protocol.bodies.governance import OwnerPolicy
+from comity.protocol.bodies.outcome import Need
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.verified import VerifiedRecord, only
+
+
+class Source(Protocol):
+    """A version that an output is made from."""
+
+    @property
+    def asset(self) -> str: ...
+    @property
+    def state(self) -> GovernanceState: ...
+    @property
+    def marked(self) -> bool: ...
+
+
+def slope_findings(
+    tier: int, asset: str, inputs: Iterable[Source], transitions: tuple[VerifiedRecord[Transition], ...]
+) -> list[Finding]:
+    """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
+    findings: list[Finding] = []
+    allowing = {r.member for r in transitions if r.body.type == "trust" and r.body.tier_to <= tier}
+    for version in inputs:
+        if version.state.tier <= tier:
+            continue
+        for owner in version.state.owners:
+            if owner in allowing:
+                continue
+            need = Need(code="transition", parameters={"member": owner, "type": "trust", "tier": tier})
+            source = version.asset
+            findings.append(
+                defer(
+                    "trust_slope", need, asset=asset, input=source, tier_from=version.state.tier, tier_to=tier
+                )
+            )
+    return findings
+
+
+def transitions_for(
+    asset: str, purpose: str, relied: ReliedRecords, epoch: EpochState, t: int
+) -> tuple[VerifiedRecord[Transition], ...]:
+    """The transitions named in the ask that hold for one output at t."""
+    return tuple(
+        record
+        for record in only(Transition, map(relied.get, sorted(relied)))
+        if record.header.key in epoch.organization_keys(record.member)
+        and record.body.not_before <= t < record.body.not_after
+        and pattern_matches(record.body.asset, asset)
+        and record.body.purpose in ("", purpose)
+    )
+
+
+def owners_after(
+    writer: str, inputs: Iterable[Source], transitions: tuple[VerifiedRecord[Transition], ...]
+) -> tuple[str, ...]:
+    """The writer, and the owners of the inputs that have not released their say over this output."""
+    released = {record.member for record in transitions if record.body.type == "release"}
+    inherited = {owner for source in inputs for owner in source.state.owners}
+    return tuple(sorted({writer} | (inherited - released)))
+
+
+def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
+    """Whether an organization is a member in any of some epochs."""
+    return any(organization in epoch.members for epoch in epochs)
+
+
+def owner_policies(relied: ReliedRecords, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
+    """The newest owner policy of each member among the records named."""
+    newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
+    for record in only(OwnerPolicy, map(relied.get, sorted(relied))):
+        if record.header.key not in epoch.organization_keys(record.member):
+            continue
+        held = newest.get(record.member)
+        if held is None or record.header.number > held.header.number:
+            newest[record.member] = record
+    return newest
+
+
+def is_live(policy: OwnerPolicy | None, data_classes: tuple[str, ...], t: int) -> bool:
+    """Whether an owner's own supporting vote is needed for data of these classes. Live unless it says otherwise."""
+    if policy is None:
+        return True
+    by_class = {consent.data_class: consent for consent in policy.consents}
+    for name in data_classes or ("*",):
+        consent = by_class.get(name, by_class.get("*"))
+        if consent is None or consent.mode != "standing" or t >= consent.until:
+            return True
+    return False
+
+
+def live_owners(
+    inputs: Iterable[Source], policies: Mapping[str, VerifiedRecord[OwnerPolicy]], t: int
+) -> tuple[str, ...]:
+    """The owners of the inputs whose supporting vote a permit needs."""
+    live: set[str] = set()
+    for source in inputs:
+        for owner in source.state.owners:
+            policy = policies.get(owner)
+            if is_live(policy.body if policy is not None else None, source.state.data_classes, t):
+                live.add(owner)
+    return tuple(sorted(live))

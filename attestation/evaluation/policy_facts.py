@@ -1,0 +1,156 @@
+"""Fills in the facts that Cedar rules read about a class of items, and evaluates each policy and each owner's rules.
+
+Each bundle of the epoch classes the asset and its columns by its own table. An owner's rules see the same facts as the
+first bundle that classes the asset. The outcomes are combined by the meet (law 6).
+
+Spec: docs/spec/judgement.md step 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain
+from comity.attestation.evaluation.evaluation_context import BundleWorking, Case, CompiledPolicy, Fault
+from comity.attestation.evaluation.inherited_classes import InheritedClasses
+from comity.attestation.evaluation.owners import Source
+from comity.attestation.evaluation.weighting import ONE
+from comity.attestation.policy.engine import (
+    CodeFacts,
+    ColumnFacts,
+    ContextFacts,
+    PolicyFault,
+    PolicyRequest,
+    evaluate,
+)
+from comity.attestation.policy.rules import compile_rules
+from comity.protocol.bodies.execution import ItemClass
+from comity.protocol.bodies.governance import ColumnClass, OwnerPolicy
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.errors import DecodeError
+from comity.protocol.serialization.verified import VerifiedRecord
+
+COLUMN_FACTS_KEPT_MAX: Final = 256
+"""Size of the cache for facts about columns. One entry per asset is enough for one round of pipelines."""
+
+
+@dataclass(frozen=True, slots=True)
+class BundleRequest:
+    """The input for the bundles: one class of items with all facts that the earlier steps found."""
+
+    case: Case
+    group: ItemClass
+    chain: Chain | None
+    inputs: tuple[Source, ...]
+    weight: int
+    tier: int
+    fresh: bool
+    ticketed: bool
+    approvals: frozenset[str]
+    input_checks: frozenset[str]
+    policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
+    followed: InheritedClasses
+    code: CodeFacts
+    vouched: bool = False
+
+    def data_classes(self) -> tuple[str, ...]:
+        """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
+        classed = {rule.data_class for rule in self.case.governance.rules_for(self.group.asset)}
+        return tuple(sorted(classed or {c for source in self.inputs for c in source.state.data_classes}))
+
+
+def bundle_outcomes(request: BundleRequest) -> tuple[BundleWorking, ...] | Fault:
+    """Evaluate every bundle of the epoch, and the rules of every owner of an input.
+
+    Owners' rules see the classes of the first bundle that covers the asset, or else of the first bundle. If any
+    evaluation fails, the result is one fault, and the voter abstains.
+    """
+    workings: list[BundleWorking] = []
+    bundles = request.case.governance.bundles
+    for bundle in bundles:
+        outcome = evaluate(bundle.rules, policy_request(bundle, request))
+        if isinstance(outcome, PolicyFault):
+            return Fault("policy_fault", outcome.code)
+        workings.append(BundleWorking(bundle=bundle.digest, outcome=outcome))
+    classing = next((b for b in bundles if b.rule_for(request.group.asset) is not None), bundles[0])
+    for owner in sorted({o for source in request.inputs for o in source.state.owners}):
+        policy = request.policies.get(owner)
+        if policy is None or not policy.body.rules:
+            continue
+        try:
+            rules = compile_rules(policy.body.rules)
+        except DecodeError:
+            # These rules compiled when the policy was admitted, but an earlier engine did that.
+            return Fault("policy_fault", f"the owner policy of {owner} does not compile")
+        # No line of an export lifts an owner's rule.
+        outcome = evaluate(rules, replace(policy_request(classing, request), export=None))
+        if isinstance(outcome, PolicyFault):
+            return Fault("policy_fault", f"{outcome.code} in the owner policy of {owner}")
+        workings.append(BundleWorking(bundle=policy.header.body.digest, outcome=outcome))
+    return tuple(workings)
+
+
+@lru_cache(maxsize=COLUMN_FACTS_KEPT_MAX)
+def _column_facts(
+    columns: tuple[str, ...], classed: tuple[ColumnClass, ...], named: frozenset[str]
+) -> tuple[ColumnFacts, ...]:
+    """The columns of a class as a bundle classes them. Cached: intents for one asset declare the same columns."""
+    classes = {column.name: column.column_class for column in classed}
+    return tuple(
+        ColumnFacts(name=name, column_class=classes.get(name, ""), named=name in named) for name in columns
+    )
+
+
+def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequest:
+    """The facts, as one bundle classes them."""
+    case, group, chain = request.case, request.group, request.chain
+    intent = case.intent
+    rule = bundle.rule_for(group.asset)
+    input_classes = {c for source in request.inputs for c in source.state.data_classes}
+    taxonomy = {entry.name: entry.within for entry in case.governance.taxonomy.classes}
+    needed, followed = bundle.columns_of(intent.body.purpose), request.followed
+    columns = _column_facts(group.columns, rule.columns if rule is not None else (), needed)
+    if followed.columns:
+        columns = tuple(replace(column, followed=followed.columns.get(column.name, ())) for column in columns)
+    return PolicyRequest(
+        subject=chain.subject if chain is not None else intent.body.requester,
+        member=intent.member,
+        kind=chain.own.subject_kind if chain is not None else "automation",
+        classes=chain.classes if chain is not None else (),
+        class_parents={name: parent for name, parent in taxonomy.items() if parent is not None},
+        asset=group.asset,
+        writer=intent.member,
+        realm=intent.header.realm,
+        data_classes=(rule.data_class,) if rule is not None else tuple(sorted(input_classes)),
+        rows_by=rule.rows_by if rule is not None else "",
+        columns=columns,
+        undeclared=followed.undeclared(needed),
+        names_columns=bundle.edition >= Edition.THIRD,
+        export=bundle.export_for(group.asset),
+        notes=group.column_notes,
+        items=len(group.items),
+        delegators=tuple(link.body.subject for link in chain.links[1:]) if chain is not None else (),
+        context=ContextFacts(
+            purpose=intent.body.purpose,
+            tier=request.tier,
+            fresh=request.fresh,
+            weight=request.weight,
+            ticket=request.ticketed,
+            approvals=tuple(sorted(request.approvals)),
+            input_checks=tuple(sorted(request.input_checks)),
+            input_classes=tuple(sorted(input_classes)),
+            input_marked=any(source.marked for source in request.inputs),
+            input_owners=tuple(sorted({o for source in request.inputs for o in source.state.owners})),
+            input_purposes=tuple(sorted({source.state.purpose for source in request.inputs})),
+            input_tier_min=min((source.state.tier for source in request.inputs), default=3),
+            input_vouched=request.vouched,
+            input_weight_min=min((source.state.weight for source in request.inputs), default=ONE),
+            reversible=group.reversible and not group.external_effect,
+            external_effect=group.external_effect,
+            solo=case.governance.epoch.is_solo,
+            code=request.code,
+        ),
+    )

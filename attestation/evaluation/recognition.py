@@ -1,0 +1,184 @@
+"""Decides which vouchers of a recognised coalition count, and translates its classes and owners into this one's.
+
+Spec: docs/spec/recognition.md sections 3 and 4.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from comity.attestation.authority.recognized_coalitions import Quorum, quorum_behind
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.protocol.bodies.execution import Actuation, Ask, Crossing, Intent, ItemClass, Permit
+from comity.protocol.bodies.governance import Recognition
+from comity.protocol.bodies.outcome import contains
+from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.decision_inputs.record_dependencies import relied_on
+from comity.protocol.decision_inputs.vouchers import Voucher, entry_of, stand_in
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+
+Key = tuple[str, bytes, bytes]
+"""A carrier, the coalition that it carries from, and an entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptedVoucher:
+    """A voucher that counts, with the recognition under which it does."""
+
+    record: VerifiedRecord[Voucher]
+    recognition: Recognition
+    quorum: Quorum
+
+    def covered(self) -> Iterator[Key]:
+        statement = self.record.body.statement
+        return ((statement.carrier, statement.coalition, entry) for entry in statement.entries)
+
+
+def accept_voucher(
+    record: VerifiedRecord[Voucher], governance: Governance, find: Callable[[bytes], AnyRecord | None], t: int
+) -> AcceptedVoucher | None:
+    """A voucher as it counts at t, before adverse records are weighed; None if it does not."""
+    stated = record.body.statement
+    recognition = governance.recognitions(t).get(stated.coalition)
+    if recognition is None or (stated.to, stated.carrier) != (governance.epoch.coalition, record.member):
+        return None
+    quorum = quorum_behind(record.body, find) if t < stated.not_after else None
+    if quorum is None or all(epoch.id != recognition.epoch for epoch in quorum.chain):
+        return None
+    return AcceptedVoucher(record, recognition, quorum)
+
+
+def vouchers_among(
+    records: Mapping[bytes, AnyRecord], governance: Governance, t: int
+) -> dict[Key, AcceptedVoucher]:
+    """The vouchers among some records that count at t, by the crossings that they cover."""
+    named = sorted(only(Voucher, records.values()), key=lambda voucher: (voucher.body.not_after, voucher.id))
+    vouchers = (accept_voucher(record, governance, records.get, t) for record in named)
+    return {key: voucher for voucher in vouchers if voucher is not None for key in voucher.covered()}
+
+
+def key_of(intent: VerifiedRecord[Intent], group: ItemClass, crossing: Crossing) -> Key | None:
+    """The key of the voucher that a crossing needs; None if it names no coalition."""
+    if crossing.vouched is None:
+        return None
+    entry = entry_of(crossing.origin, crossing.vouched.state, group.asset, intent.body.purpose)
+    return intent.member, crossing.vouched.coalition, entry
+
+
+def keys_in(intent: VerifiedRecord[Intent], groups: Iterable[ItemClass]) -> set[Key]:
+    """The keys of the vouchers that the crossings of some classes need."""
+    return {key for group in groups for source in group.crossings if (key := key_of(intent, group, source))}
+
+
+def classes_behind(intent: Intent, asset: str) -> list[ItemClass]:
+    """The classes of an asset in an intent, and the classes that the same work makes them from."""
+    wanted = {index for index, group in enumerate(intent.classes) if group.asset == asset}
+    for index in reversed(range(max(wanted, default=0) + 1)):
+        wanted.update(intent.classes[index].parents if index in wanted else ())
+    return [group for index, group in enumerate(intent.classes) if index in wanted]
+
+
+def crossings_behind(
+    intent: VerifiedRecord[Intent], groups: Sequence[ItemClass], find: Callable[[bytes], AnyRecord | None]
+) -> Iterator[tuple[str, bytes, Key]]:
+    """The crossings that need a voucher for some classes: their own, and those of their inputs.
+
+    Each comes with the asset that it has crossed into, and its origin.
+    """
+    inputs = only(Actuation, map(find, sorted({i for group in groups for i in group.all_inputs()})))
+    vouched = {
+        (version.body.intent, version.body.asset)
+        for version in inputs
+        if (state := version.header.governance) and state.vouched
+    }
+    asked = [(intent, groups)]
+    for made_by, asset in sorted(vouched):
+        asked += ((maker, classes_behind(maker.body, asset)) for maker in only(Intent, [find(made_by)]))
+    for record, classes in asked:
+        for group in classes:
+            yield from (
+                (group.asset, c.origin, key) for c in group.crossings if (key := key_of(record, group, c))
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class VouchedOrigins:
+    """What a quorum has vouched for: the data behind some origins, as they crossed into an asset."""
+
+    asset: str
+    origins: tuple[bytes, ...]
+    by: AcceptedVoucher
+
+
+def vouchings(
+    permit: Permit,
+    groups: Sequence[ItemClass],
+    find: Callable[[bytes], AnyRecord | None],
+    governance: Governance,
+) -> list[VouchedOrigins]:
+    """The vouchers that a permit rests on for some classes of its intent. `governance` is that of its epoch.
+
+    A voucher counts if, at the permit's time, it had not expired, its coalition was recognised, and a quorum there had
+    signed it. The crossings behind vouched inputs are included. Revocations are not looked at.
+    """
+    ask, intent = find(permit.ask), find(permit.intent)
+    if not governance.recognitions(permit.t) or not is_a(ask, Ask) or not is_a(intent, Intent):
+        return []
+    relied, _ = relied_on(ask.body, intent, find)
+    held = vouchers_among(relied, governance, permit.t)
+    by_id = {voucher.record.id: voucher for voucher in held.values()}
+    origins = defaultdict[tuple[str, bytes], set[bytes]](set)
+    for asset, origin, key in crossings_behind(intent, groups, find):
+        if key in held:
+            origins[asset, held[key].record.id].add(origin)
+    return [
+        VouchedOrigins(asset, tuple(sorted(origins[asset, voucher])), by_id[voucher])
+        for asset, voucher in sorted(origins)
+    ]
+
+
+def untranslated(state: GovernanceState, recognition: Recognition) -> list[str]:
+    """The classes in a state that a recognition does not translate."""
+    names = {*state.data_classes, *(entry.column_class for entry in state.column_classes)}
+    return sorted(names - recognition.classes.keys())
+
+
+def translated(state: GovernanceState, recognition: Recognition, members: Collection[str]) -> GovernanceState:
+    """A recognised coalition's state in the names of this one. One owner stands for those that are not members here."""
+    names = recognition.classes
+    columns = (
+        msgspec.structs.replace(entry, column_class=names.get(entry.column_class, entry.column_class))
+        for entry in state.column_classes
+    )
+    owners = {stand_in(recognition.coalition, recognition.name), *(o for o in state.owners if o in members)}
+    return msgspec.structs.replace(
+        state,
+        owners=tuple(sorted(owners)),
+        data_classes=tuple(sorted({names.get(name, name) for name in state.data_classes})),
+        column_classes=tuple(entry for entry in columns if entry.column_class != PLAIN),
+    )
+
+
+def covers(outer: GovernanceState, inner: GovernanceState) -> bool:
+    """Whether a state demands all that another one does."""
+    everywhere = {entry.column_class for entry in outer.column_classes if entry.every}
+    keys = defaultdict[str, set[bytes]](set)
+    for entry in outer.column_classes:
+        keys[entry.column_class] |= entry.key_set()
+    return (
+        (outer.realm, outer.purpose) == (inner.realm, inner.purpose)
+        and outer.tier >= inner.tier
+        and set(outer.owners).issuperset(inner.owners)
+        and set(outer.data_classes).issuperset(inner.data_classes)
+        and contains(outer.restrictions, inner.restrictions)
+        and all(
+            wanted.column_class in everywhere
+            or (not wanted.every and wanted.listing is None and wanted.key_set() <= keys[wanted.column_class])
+            for wanted in inner.column_classes
+        )
+    )

@@ -1,0 +1,141 @@
+"""Decides which code reviews and statements of authorship in an ask count, and whether the code is an agent's.
+
+A requester can leave statements out, and an agent need not sign. So code counts as an agent's unless a person of the
+writer has signed as its author, and each review names the authors that its signer knew.
+
+Spec: docs/spec/reviews.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain, ReliedRecords, bound_problem, read_chain
+from comity.attestation.evaluation.approvals import OWN_INTENT
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.policy.engine import CodeFacts
+from comity.protocol.bodies.execution import Intent, ItemClass, Observation
+from comity.protocol.decision_inputs.code_reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+
+OWN_CODE: Final = "own_code"
+"""The reason why a review does not count if its signer is an author, or shares a subject or a key with one."""
+BY_AGENT: Final = "by_agent"
+"""The reason why a review does not count if an agent is in its signer's chain."""
+
+
+@dataclass(frozen=True, slots=True)
+class SignedStatement:
+    """A statement about code that is in force, and the sound chain of its signer."""
+
+    record: VerifiedRecord[Observation]
+    chain: Chain
+
+    @property
+    def is_authorship(self) -> bool:
+        return self.record.body.claim == AUTHORED
+
+    @property
+    def by_person(self) -> bool:
+        return is_person(self.chain)
+
+
+@dataclass(frozen=True, slots=True)
+class CountedStatements:
+    """The statements that count for the code of one asset. A review that is not by a person is the word of CI."""
+
+    writer: str
+    authorships: tuple[SignedStatement, ...] = ()
+    reviews: tuple[SignedStatement, ...] = ()
+
+    def facts(self) -> CodeFacts:
+        """The facts that rules read."""
+        persons = [review for review in self.reviews if review.by_person]
+        named = {author for review in self.reviews for author in authors_of(review.record.body)}
+        is_claimed = any(claim.record.member == self.writer for claim in self.authorships)
+        return CodeFacts(
+            by_agent=not (is_claimed and all(claim.by_person for claim in self.authorships)),
+            authors=tuple(sorted(named | {claim.chain.subject for claim in self.authorships})),
+            reviewers=tuple(sorted({review.chain.subject for review in persons})),
+            reviewer_members=tuple(sorted({review.record.member for review in persons})),
+            reviews=tuple(sorted({name for review in self.reviews for name in review.chain.classes})),
+        )
+
+
+def is_person(chain: Chain) -> bool:
+    """Whether all links of a chain are persons. An agent that may delegate could otherwise call a key a person."""
+    return all(link.body.subject_kind == "person" for link in chain.links)
+
+
+def is_statement(record: AnyRecord, t: int) -> bool:
+    """Whether a record is a statement about code that has not ended at t."""
+    body = record.body
+    return (
+        isinstance(body, Observation)
+        and body.claim in OUTCOMES
+        and record.header.outcome == OUTCOMES[body.claim]
+        and record.role == "subject"
+        and t < body.not_after
+    )
+
+
+def statements(relied: ReliedRecords, governance: Governance, t: int) -> list[SignedStatement]:
+    """The statements among some records that are in force at t, in the order of their ids."""
+    signed: list[SignedStatement] = []
+    for record in only(Observation, map(relied.get, sorted(relied))):
+        if record.authority is not None and is_statement(record, t):
+            chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
+            if isinstance(chain, Chain):
+                signed.append(SignedStatement(record, chain))
+    return signed
+
+
+def count_statements(
+    signed: Iterable[SignedStatement], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
+) -> CountedStatements:
+    """The statements that count for one class of an intent. The caller checks that evidence has its source.
+
+    A review does not count if its signer's chain has an agent, or shares a subject or key with the requester's or an
+    author's. Nor does it if a statement of the signer's own organization names someone in that chain as an author.
+    """
+    names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
+    about = [
+        statement
+        for statement in signed
+        if group.source in statement.record.header.subject
+        and covers(statement.record.body, group.asset)
+        and any(pattern_matches(pattern, name) for pattern in statement.chain.own.assets for name in names)
+    ]
+    reviews = (
+        statement
+        for statement in about
+        if not statement.is_authorship
+        and review_problem(statement.chain, about, requester) is None
+        and any(bound_problem(statement.chain, "approve", name, realm, purpose) is None for name in names)
+    )
+    return CountedStatements(
+        intent.member, tuple(statement for statement in about if statement.is_authorship), tuple(reviews)
+    )
+
+
+def review_problem(reviewer: Chain, about: Sequence[SignedStatement], requester: Chain | None) -> str | None:
+    """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
+
+    Args:
+        about: the statements about the code. Only the reviews of a holder's own organization can name it as an author,
+            so that no partner can keep it from reviewing.
+    """
+    if any(link.body.subject_kind == "agent" for link in reviewer.links):
+        return BY_AGENT
+    if requester is not None and reviewer.overlaps(requester):
+        return OWN_INTENT
+    for statement in about:
+        if statement.is_authorship and reviewer.overlaps(statement.chain):
+            return OWN_CODE
+        is_colleague = statement.record.member == reviewer.links[0].member
+        if is_colleague and reviewer.subjects & authors_of(statement.record.body):
+            return OWN_CODE
+    return None

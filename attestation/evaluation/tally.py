@@ -1,0 +1,547 @@
+"""Counts votes into a permit, a refusal or a deferral, and verifies that votes justify a given permit or refusal.
+
+- A permit is a claim with a quorum of votes that each support all of it.
+- A refusal is a quorum of votes that each refuse every class.
+- Otherwise the ask is deferred. A deferral has no certificate.
+
+The node that assembles a permit may choose the votes. It gains nothing by that: each vote alone approves the claim.
+
+Spec: docs/spec/decision.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from typing import NamedTuple, TypeAlias
+
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.findings import Finding, refuse, short
+from comity.protocol.bodies.execution import Ask, Claim, Intent, Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import (
+    Cause,
+    Extent,
+    Mode,
+    Need,
+    Obligation,
+    execute,
+    full_extent,
+    meet,
+    ranges_count,
+    supports,
+    union,
+)
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.limits import LEASE_S, OWNERS_MAX, TERMS_MAX
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+
+VoteRecord: TypeAlias = VerifiedRecord[Vote]
+
+
+@dataclass(frozen=True, slots=True)
+class PermittedByQuorum:
+    """A claim and the votes that carry it."""
+
+    claims: tuple[Claim, ...]
+    votes: tuple[VoteRecord, ...]
+    expires: int
+
+
+@dataclass(frozen=True, slots=True)
+class RefusedByQuorum:
+    """A quorum of votes, each of which refuses every class."""
+
+    votes: tuple[VoteRecord, ...]
+    causes: tuple[Cause, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Undecided:
+    """Neither a permit nor a refusal: the causes that the votes in hand state, and the needs that would help."""
+
+    votes: tuple[VoteRecord, ...]
+    causes: tuple[Cause, ...]
+    needs: tuple[Need, ...]
+
+
+Tally: TypeAlias = PermittedByQuorum | RefusedByQuorum | Undecided
+
+
+class _Rank(NamedTuple):
+    """How much a permit allows. Ranks compare field by field, and the greater rank is the better one."""
+
+    items: int
+    modes: int
+    columns: int
+    negated_obligations: int
+    expires: int
+
+
+class _VoteContent(NamedTuple):
+    engine: bytes
+    working: bytes
+    adverse: tuple[bytes, ...]
+    expires: int
+    judgements: bytes
+
+
+def full_extents(intent: Intent) -> tuple[Extent, ...]:
+    return tuple(full_extent(len(group.items), len(group.columns)) for group in intent.classes)
+
+
+def countable(
+    votes: Sequence[VoteRecord], ask: VerifiedRecord[Ask], intent: VerifiedRecord[Intent], epoch: EpochState
+) -> tuple[VoteRecord, ...]:
+    """The votes that may count for an ask: one per organization and per key, well-formed, in force at t.
+
+    If an organization cast several votes, the vote with the smallest id counts. A second vote proves misbehaviour.
+    """
+    by_member: dict[str, VoteRecord] = {}
+    for vote in sorted(votes, key=lambda vote: vote.id):
+        if vote_problem(vote, ask.id, intent, ask.body.t, epoch) is None:
+            by_member.setdefault(vote.member, vote)
+    by_key: dict[bytes, VoteRecord] = {}
+    for vote in by_member.values():
+        by_key.setdefault(vote.header.key, vote)
+    return tuple(sorted(by_key.values(), key=lambda vote: vote.member))
+
+
+def vote_problem(
+    vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
+) -> Finding | None:
+    """Why a record is not a valid vote for this ask under this epoch, or None. Its outcomes are not checked.
+
+    The epoch must have begun at t and accept the vote's engine. The voter must be a member, with a key in force at t.
+    """
+    if not is_a(vote, Vote):
+        return refuse("vote_wrong", id=short(vote.id))
+    body = vote.body
+    if body.ask != ask or body.intent != intent.id or body.t != t:
+        return refuse("vote_spliced", id=short(vote.id), member=vote.member)
+    problem = _epoch_problem(vote, epoch)
+    if problem is not None:
+        return problem
+    if body.engine not in epoch.body.engines:
+        return refuse("engine_unknown", member=vote.member)
+    if len(body.judgements) != len(intent.body.classes):
+        return refuse("vote_wrong", id=short(vote.id), member=vote.member)
+    if not t < body.expires <= t + LEASE_S:
+        return refuse("vote_wrong", id=short(vote.id), member=vote.member)
+    return None
+
+
+def is_cast_under(vote: VoteRecord, epoch: EpochState) -> bool:
+    """Whether a member cast a vote under an epoch, with a key in force. The content of the vote does not matter."""
+    return _epoch_problem(vote, epoch) is None
+
+
+def _epoch_problem(vote: VoteRecord, epoch: EpochState) -> Finding | None:
+    body, t = vote.body, vote.body.t
+    if body.epoch != epoch.id or body.scope != epoch.coalition or vote.header.coalition != epoch.coalition:
+        return refuse("vote_of_another_epoch", id=short(vote.id), member=vote.member)
+    if t < epoch.body.started:
+        return refuse("vote_before_epoch", id=short(vote.id), member=vote.member)
+    if vote.member not in epoch.members:
+        return refuse("vote_by_stranger", member=vote.member)
+    if vote.root_key not in epoch.organization_keys(vote.member) or not vote.in_force(t):
+        return refuse("vote_key_not_in_force", member=vote.member)
+    return None
+
+
+def tally(
+    votes: Sequence[VoteRecord],
+    ask: VerifiedRecord[Ask],
+    intent: VerifiedRecord[Intent],
+    epoch: EpochState,
+    discounted: frozenset[str] = frozenset(),
+) -> Tally:
+    """Decide what the votes in hand allow. Deterministic in the set of votes.
+
+    A quorum that refuses every class (group of outputs) is a refusal. Otherwise the result permits the most that one
+    quorum supports, together with the owners who must consent. If that is nothing, the ask is undecided.
+    One valid vote counts for each member and key. Supporters of a class must agree on the output's governance state.
+
+    Args:
+        discounted: members shown to have cast two votes. A permit carries a quorum of votes by other members, so
+            nobody who holds the proof stops it. As owners these members are still heard.
+    """
+    counted = countable(votes, ask, intent, epoch)
+    refusing = [vote for vote in counted if _refuses_every_class(vote)]
+    if len(refusing) >= epoch.quorum:
+        causes = union(*(judgement.outcome.causes for vote in refusing for judgement in vote.body.judgements))
+        return RefusedByQuorum(tuple(refusing), causes)
+    best = _best_claim(counted, intent.body, epoch.quorum, discounted=discounted)
+    if best is not None:
+        return best
+    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
+
+
+def _refuses_every_class(vote: VoteRecord) -> bool:
+    return all(judgement.outcome.mode is Mode.REFUSE for judgement in vote.body.judgements)
+
+
+def refused_classes(votes: Iterable[VoteRecord]) -> frozenset[int]:
+    """The indices of the classes that at least one of these votes refuses."""
+    return frozenset(
+        index
+        for vote in votes
+        for index, judgement in enumerate(vote.body.judgements)
+        if judgement.outcome.mode is Mode.REFUSE
+    )
+
+
+def left_to_wait_for(
+    permitted: PermittedByQuorum,
+    votes: Sequence[VoteRecord],
+    ask: VerifiedRecord[Ask],
+    intent: VerifiedRecord[Intent],
+    epoch: EpochState,
+    discounted: frozenset[str] = frozenset(),
+) -> Undecided | None:
+    """The causes and needs to wait for, if outputs must be made together and a permit leaves out some classes of them.
+
+    None if the permit covers all classes, or if one of its votes refuses a class that is left out.
+    """
+    left_out = set(range(len(intent.body.classes))) - {claim.index for claim in permitted.claims}
+    if not left_out or left_out & refused_classes(permitted.votes):
+        return None
+    counted = countable(votes, ask, intent, epoch)
+    return Undecided(counted, *_causes_and_needs(counted, epoch, discounted))
+
+
+def could_be_more(
+    permitted: PermittedByQuorum,
+    votes: Sequence[VoteRecord],
+    ask: VerifiedRecord[Ask],
+    intent: VerifiedRecord[Intent],
+    epoch: EpochState,
+    silent: frozenset[str],
+    discounted: frozenset[str] = frozenset(),
+) -> bool:
+    """Whether the votes of members that have not answered could carry a better claim than the one in hand.
+
+    Without this check the first quorum would decide. One liar that answers quickly could then narrow a claim that all
+    others would have permitted in full.
+    Better means, in this order: more items, higher modes, more columns, fewer obligations, a later end.
+    """
+    counted = countable(votes, ask, intent, epoch)
+    outstanding = len(silent - discounted)
+    best = _best_claim(counted, intent.body, max(epoch.quorum - outstanding, 1), silent, discounted)
+    if outstanding >= epoch.quorum:
+        # The silent members are a quorum by themselves, and could support any claim.
+        return True
+    return best is not None and _rank(best) > _rank(permitted)
+
+
+def contradicted(votes: Sequence[VoteRecord], epoch: EpochState) -> frozenset[str]:
+    """The members whose votes may be lies.
+
+    At most `epoch.faults` members lie, so a larger group with equal votes includes an honest member. A vote is
+    contradicted if it belongs to no such group, while such a group exists for the same engine.
+    """
+    voters: dict[_VoteContent, list[str]] = {}
+    for vote in votes:
+        body = vote.body
+        content = _VoteContent(body.engine, body.working, body.adverse, body.expires, encode_judgements(body))
+        voters.setdefault(content, []).append(vote.member)
+    confirmed_engines = {content.engine for content, members in voters.items() if len(members) > epoch.faults}
+    suspects: set[str] = set()
+    for content, members in voters.items():
+        if content.engine in confirmed_engines and len(members) <= epoch.faults:
+            suspects.update(members)
+    return frozenset(suspects)
+
+
+def _best_claim(
+    votes: tuple[VoteRecord, ...],
+    intent: Intent,
+    quorum: int,
+    silent: frozenset[str] = frozenset(),
+    discounted: frozenset[str] = frozenset(),
+) -> PermittedByQuorum | None:
+    """The widest claim that some quorum supports, or None: by items, mode, columns, fewest obligations, latest end.
+
+    A class is claimed only if all supporters permit it with the same state, and include the owners who must consent.
+
+    Args:
+        quorum: how many of these votes are needed.
+        silent: members without a vote. They count as supporting any claim, to show what their answers could change.
+        discounted: members whose votes do not count towards the quorum.
+    """
+    if len(votes) < quorum:
+        return None
+    fulls = full_extents(intent)
+    alike: dict[bytes, list[VoteRecord]] = {}
+    for vote in votes:
+        alike.setdefault(encode_judgements(vote.body), []).append(vote)
+    # Equal votes are tried together, as a bloc: honest voters mostly agree, and each liar adds one bloc.
+    largest_first = sorted(alike, key=lambda judgements: (-len(alike[judgements]), judgements))
+    blocs = [alike[judgements] for judgements in largest_first]
+    best: PermittedByQuorum | None = None
+    best_rank: _Rank | None = None
+    for count in range(1, len(blocs) + 1):
+        for chosen_blocs in combinations(blocs, count):
+            supporters = [vote for bloc in chosen_blocs for vote in bloc]
+            has_quorum = sum(vote.member not in discounted for vote in supporters) >= quorum
+            if not has_quorum:
+                continue
+            distinct_votes = [bloc[0] for bloc in chosen_blocs]
+            claim = _claim(supporters, distinct_votes, fulls, quorum, silent, discounted)
+            if claim is None:
+                continue
+            rank = _rank(claim)
+            if best_rank is None or rank > best_rank:
+                best, best_rank = claim, rank
+    return best
+
+
+def encode_judgements(vote: Vote) -> bytes:
+    """The judgements of a vote in canonical bytes. They are equal if the voters agree."""
+    return b"".join(encode(judgement) for judgement in vote.judgements)
+
+
+def _claim(
+    votes: Sequence[VoteRecord],
+    distinct_votes: Sequence[VoteRecord],
+    fulls: tuple[Extent, ...],
+    quorum: int,
+    silent: frozenset[str],
+    discounted: frozenset[str],
+) -> PermittedByQuorum | None:
+    """The claim that all of these votes support together; None if they support no class together.
+
+    A class (group of outputs) is claimed if all votes permit it with the same state, and its `live` owners, who must
+    consent, are among the voters. The claim has the items and columns that all allow, and the obligations of each.
+
+    Args:
+        distinct_votes: one vote from each bloc of votes with equal judgements.
+        fulls: the full extent of each class.
+        silent, discounted: members that are assumed to agree, and members that do not count towards the quorum.
+    """
+    voters = {vote.member for vote in votes} | silent
+    claims: list[Claim] = []
+    for index, full in enumerate(fulls):
+        judgements = [vote.body.judgements[index] for vote in distinct_votes]
+        first = judgements[0]
+        states_differ = any(judgement.state != first.state for judgement in judgements)
+        if states_differ:
+            continue
+        # An owner has to be among the voters if any supporter names it as live.
+        live = tuple(sorted({owner for judgement in judgements for owner in judgement.live}))
+        owners_have_voted = set(live) <= voters
+        if not owners_have_voted or len(live) > OWNERS_MAX:
+            continue
+        outcome = execute(full)
+        for judgement in judgements:
+            outcome = meet(outcome, judgement.outcome, full)
+        if restrictions_overflow(first.state, outcome.obligations):
+            # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
+            continue
+        if outcome.mode.rank >= Mode.RESTRICT.rank:
+            claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
+    if not claims:
+        return None
+    live_owners = {owner for claim in claims for owner in claim.live} - silent
+    chosen_votes = _fewest_votes(votes, live_owners, quorum, discounted)
+    expires = min(vote.body.expires for vote in chosen_votes)
+    return PermittedByQuorum(tuple(claims), tuple(sorted(chosen_votes, key=lambda vote: vote.id)), expires)
+
+
+def _fewest_votes(
+    votes: Sequence[VoteRecord], live_owners: set[str], quorum: int, discounted: frozenset[str]
+) -> list[VoteRecord]:
+    """The votes of all live owners, and as many others as the quorum needs: those that expire last, then by name.
+
+    The vote of a discounted owner is included, but does not count towards the quorum.
+    """
+    ordered = sorted(votes, key=lambda vote: (-vote.body.expires, vote.member))
+    owner_votes = [vote for vote in ordered if vote.member in live_owners]
+    other_votes = [
+        vote for vote in ordered if vote.member not in live_owners and vote.member not in discounted
+    ]
+    counted_owners = sum(vote.member not in discounted for vote in owner_votes)
+    return owner_votes + other_votes[: max(quorum - counted_owners, 0)]
+
+
+def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation, ...]) -> bool:
+    """Whether an output under these obligations has more restrictions than a governance state can carry."""
+    if len(state.restrictions) + len(obligations) <= TERMS_MAX:
+        return False
+    return len(union(state.restrictions, obligations)) > TERMS_MAX
+
+
+def _rank(permitted: PermittedByQuorum) -> _Rank:
+    return _Rank(
+        items=sum(ranges_count(claim.extent.items) for claim in permitted.claims),
+        modes=sum(claim.mode.rank for claim in permitted.claims),
+        columns=sum(ranges_count(claim.extent.columns) for claim in permitted.claims),
+        negated_obligations=-sum(len(claim.obligations) for claim in permitted.claims),
+        expires=permitted.expires,
+    )
+
+
+def _causes_and_needs(
+    votes: tuple[VoteRecord, ...], epoch: EpochState, discounted: frozenset[str]
+) -> tuple[tuple[Cause, ...], tuple[Need, ...]]:
+    """Why an ask is undecided, and what would help: as the votes state it, and as follows from who has voted.
+
+    Members that voted twice (`discounted`) are named only if the other voters are fewer than a quorum.
+    """
+    judgements = [judgement for vote in votes for judgement in vote.body.judgements]
+    causes = [cause for judgement in judgements for cause in judgement.outcome.causes]
+    needs = [need for judgement in judgements for need in judgement.outcome.needs]
+    voters = {vote.member for vote in votes}
+    for name in {owner for judgement in judgements for owner in judgement.live} - voters:
+        if name in epoch.members:
+            causes.append(Cause(code="owner_silent", parameters={"member": name}))
+            needs.append(Need(code="consent", parameters={"member": name}))
+        else:
+            # A member that has left casts no more votes. It can only be heard again once it is a member again.
+            causes.append(Cause(code="owner_departed", parameters={"member": name}))
+            needs.append(Need(code="membership", parameters={"member": name}))
+    if _joint_obligations_overflow(votes):
+        causes.append(Cause(code="classes_many", parameters={"classes_max": TERMS_MAX}))
+    for name in doubtful_voters(votes, epoch, discounted):
+        causes.append(Cause(code="voted_twice", parameters={"member": name}))
+        needs.append(Need(code="epoch", parameters={"member": name}))
+    if len(votes) < epoch.quorum:
+        causes.append(Cause(code="no_quorum", parameters={"votes": len(votes), "quorum": epoch.quorum}))
+    return union(tuple(causes)), union(tuple(needs))
+
+
+def _joint_obligations_overflow(votes: tuple[VoteRecord, ...]) -> bool:
+    """Whether votes that permit a class have, all together, more obligations than its state can carry."""
+    for index in range(max((len(vote.body.judgements) for vote in votes), default=0)):
+        permitting = [
+            judgement
+            for vote in votes
+            for judgement in vote.body.judgements[index : index + 1]
+            if judgement.outcome.mode.rank >= Mode.RESTRICT.rank
+        ]
+        obligations = union(*(judgement.outcome.obligations for judgement in permitting))
+        if any(restrictions_overflow(judgement.state, obligations) for judgement in permitting):
+            return True
+    return False
+
+
+def doubtful_voters(
+    votes: Sequence[VoteRecord], epoch: EpochState, discounted: frozenset[str]
+) -> tuple[str, ...]:
+    """The members shown to have cast two votes, if a permit has no quorum without them; otherwise empty.
+
+    Such a permit is still valid (docs/spec/decision.md section 7). But a node that holds the proof does not start work
+    under it.
+    """
+    voters = {vote.member for vote in votes}
+    return tuple(sorted(voters & discounted)) if len(voters - discounted) < epoch.quorum else ()
+
+
+def permit_problem(
+    permit: VerifiedRecord[Permit],
+    intent: VerifiedRecord[Intent],
+    records: Mapping[bytes, AnyRecord],
+    epoch: EpochState,
+) -> Finding | None:
+    """Why a permit's votes do not justify it, or None (docs/spec/decision.md section 5.4).
+
+    Each vote must support every claim and last as long as the permit. A quorum and all live owners must have voted.
+    A vote supports a claim with the same state that allows no more, and has all its obligations and live owners. It
+    must be for this ask and epoch, by an accepted engine, under a member's key that was in force at the ask's time.
+    """
+    body = permit.body
+    if body.intent != intent.id or permit.member != intent.member:
+        return refuse("permit_foreign", id=short(permit.id))
+    if permit.header.coalition != epoch.coalition or body.scope != epoch.coalition or body.epoch != epoch.id:
+        return refuse("permit_of_another_epoch", id=short(permit.id))
+    voters: dict[str, VoteRecord] = {}
+    keys: set[bytes] = set()
+    for vote_id in body.votes:
+        vote = records.get(vote_id)
+        if vote is None:
+            return refuse("vote_missing", id=short(vote_id))
+        problem = vote_problem(vote, body.ask, intent, body.t, epoch)
+        if problem is not None:
+            return problem
+        if vote.member in voters or vote.header.key in keys:
+            return refuse("vote_twice", member=vote.member)
+        vote = vote.as_a(Vote)
+        problem = _support_problem(body, vote)
+        if problem is not None:
+            return problem
+        voters[vote.member] = vote
+        keys.add(vote.header.key)
+    if len(voters) < epoch.quorum:
+        return refuse("no_quorum", votes=len(voters), quorum=epoch.quorum)
+    return _permit_terms_problem(permit, voters)
+
+
+def _permit_terms_problem(permit: VerifiedRecord[Permit], voters: Mapping[str, VoteRecord]) -> Finding | None:
+    """Refuse unsorted or repeated claims, a needed owner's missing vote, an end after a vote's, excess restrictions."""
+    body = permit.body
+    indices = [claim.index for claim in body.claims]
+    if indices != sorted(set(indices)):
+        return refuse("permit_wrong", id=short(permit.id))
+    for claim in body.claims:
+        silent = sorted(set(claim.live) - set(voters))
+        if silent:
+            return refuse("owner_silent", member=silent[0])
+    if body.expires > min(vote.body.expires for vote in voters.values()):
+        return refuse("permit_wrong", id=short(permit.id))
+    if any(restrictions_overflow(claim.state, claim.obligations) for claim in body.claims):
+        return refuse("classes_many", classes_max=TERMS_MAX)
+    return None
+
+
+def is_superseded(permit: Permit, successor: EpochState | None, late_s: int = LEASE_S) -> bool:
+    """Whether a permit was given more than `late_s` seconds after the next epoch was drafted.
+
+    The permit is still sound lineage: members may sign the next epoch slowly, and work under the old epoch meanwhile.
+    Votes refuse its outputs as inputs if that took longer than their edition allows.
+    """
+    return successor is not None and permit.t > successor.body.started + late_s
+
+
+def _support_problem(permit: Permit, vote: VoteRecord) -> Finding | None:
+    for claim in permit.claims:
+        if claim.index >= len(vote.body.judgements):
+            return refuse("claim_unsupported", member=vote.member, index=claim.index)
+        judgement = vote.body.judgements[claim.index]
+        agreed = judgement.state == claim.state and set(judgement.live) <= set(claim.live)
+        if not (agreed and supports(judgement.outcome, claim.outcome())):
+            return refuse("claim_unsupported", member=vote.member, index=claim.index)
+    return None
+
+
+def refusal_problem(
+    refusal: VerifiedRecord[Refusal],
+    intent: VerifiedRecord[Intent],
+    records: Mapping[bytes, AnyRecord],
+    epoch: EpochState,
+) -> Finding | None:
+    """Why a refusal's votes do not justify it, or None. It needs a quorum, and each vote must refuse every class.
+
+    Votes must be for this ask and epoch, by an accepted engine, under members' keys in force at the ask's time.
+    """
+    body = refusal.body
+    if body.intent != intent.id or body.scope != epoch.coalition or body.epoch != epoch.id:
+        return refuse("refusal_foreign", id=short(refusal.id))
+    voters: set[str] = set()
+    keys: set[bytes] = set()
+    for vote_id in body.votes:
+        vote = records.get(vote_id)
+        if vote is None:
+            return refuse("vote_missing", id=short(vote_id))
+        problem = vote_problem(vote, body.ask, intent, body.t, epoch)
+        if problem is not None:
+            return problem
+        if not _refuses_every_class(vote.as_a(Vote)):
+            return refuse("claim_unsupported", member=vote.member)
+        if vote.header.key in keys:
+            return refuse("vote_twice", member=vote.member)
+        voters.add(vote.member)
+        keys.add(vote.header.key)
+    if len(voters) < epoch.quorum:
+        return refuse("no_quorum", votes=len(voters), quorum=epoch.quorum)
+    return None

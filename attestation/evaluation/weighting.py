@@ -1,0 +1,97 @@
+"""Computes an intent's weight, which `weight_min` and rules compare, in parts per million and with its contributions.
+
+Independent supports combine as a noisy-or: w = 1 - (1-a)(1-b)..., floored at each step over a sorted list, so
+that every peer reaches the same integer. An intent weighs what its authority class weighs; continuity of the
+credential, attested context and what other members found good add to it.
+
+Spec: docs/spec/weighting.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain
+from comity.protocol.bodies.execution import Observation, Verification
+from comity.protocol.bodies.governance import Credential, Taxonomy
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import Code, Natural, ShortText
+from comity.protocol.serialization.verified import AnyRecord
+
+ONE: Final = 1_000_000
+
+CONTINUITY: Final = 100_000
+"""For a credential that continues an earlier one of the same subject, relied on beside it."""
+TIER_WEIGHTS: Final = (0, 100_000, 300_000, 500_000)
+"""For the trust tier of the context: measured software adds little, a hardware root more."""
+OBSERVATION_WEIGHT_MAX: Final = 250_000
+"""The word of one member adds at most this, whatever policy says: corroboration needs several voices."""
+
+
+class Support(Form, frozen=True, order=True):
+    """One contribution to the weight of an intent: its kind, its source and its amount."""
+
+    code: Code
+    source: ShortText
+    weight: Natural
+
+
+def combine(weights: list[int]) -> int:
+    """1 - prod(1 - w) over the ascending list, floored at each step."""
+    doubt = ONE
+    for weight in sorted(weights):
+        doubt = doubt * (ONE - weight) // ONE
+    return ONE - doubt
+
+
+def weigh(
+    chain: Chain,
+    taxonomy: Taxonomy,
+    tier: int,
+    relied: Mapping[bytes, AnyRecord],
+    heard: Mapping[bytes, AnyRecord],
+    subjects: frozenset[bytes],
+    observation_weight: int,
+) -> tuple[int, tuple[Support, ...]]:
+    """The weight of an intent and its working.
+
+    Supports combine as 1 - (1-a)(1-b)..., in parts per million. They are the heaviest authority class, an earlier
+    credential of the subject that this one continues, the tier, and once each member with a passed check on a subject.
+
+    Args:
+        heard: the relied records that count as corroboration: by other members, under keys in force at t.
+        subjects: the ids that can be corroborated: the intent and its inputs.
+        observation_weight: the weight that signed policy gives to the word of one member, in parts per million.
+    """
+    supports: list[Support] = []
+    published = {entry.name: entry.weight for entry in taxonomy.classes}
+    name = max(chain.classes, key=lambda c: (published.get(c, 0), c))
+    supports.append(Support(code="authority_class", source=name, weight=published.get(name, 0)))
+    previous = chain.own.previous
+    earlier = relied.get(previous) if previous is not None else None
+    if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
+        supports.append(Support(code="continuity", source=chain.subject, weight=CONTINUITY))
+    if tier:
+        supports.append(Support(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
+    word = min(observation_weight, OBSERVATION_WEIGHT_MAX)
+    supports.extend(
+        Support(code="observation", source=member, weight=word)
+        for member in _members_with_passed_checks(heard, subjects)
+    )
+    supports.sort()
+    return combine([support.weight for support in supports]), tuple(supports)
+
+
+def _members_with_passed_checks(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
+    """The members that reported a passed check for one of the subjects. Each member counts once.
+
+    A weight that such a record states for itself is not read: authors do not decide how much their word is worth.
+    """
+    return {
+        record.member
+        for record in heard.values()
+        if isinstance(record.body, Observation | Verification)
+        and record.header.outcome == "passed"
+        and not subjects.isdisjoint(record.header.subject)
+    }

@@ -1,0 +1,87 @@
+"""An index of the held acknowledgements: the members that state that they hold a revocation or suspension.
+
+The index does not depend on the order in which records arrive.
+
+Spec: docs/spec/decision.md section 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from comity.protocol.bodies.governance import Acknowledgement
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.serialization.verified import AnyRecord
+
+WAITING_PER_MEMBER_MAX: Final = 1_024
+"""The most revocations of each member that wait because their subject is not held.
+
+If there are more, the member's oldest one is forgotten. It is acknowledged when the node starts again."""
+_Signer: TypeAlias = tuple[str, bytes]
+"""A member and the id of one of its keys."""
+
+
+class AcknowledgementIndex:
+    """The acknowledgements that one member holds, and the records that it has to acknowledge itself."""
+
+    def __init__(self) -> None:
+        # A member may acknowledge any subject, so a subject must take little memory here.
+        self._signers_of: dict[bytes, tuple[_Signer, ...]] = {}
+        self._signers: dict[_Signer, _Signer] = {}
+        self._new: dict[bytes, None] = {}
+        self._waiting: dict[bytes, dict[bytes, str]] = {}
+        self._waiting_of: dict[str, dict[tuple[bytes, bytes], None]] = {}
+
+    def add(self, record: AnyRecord) -> None:
+        """Index a held record. Revocations that waited for it become new again."""
+        if isinstance(record.body, Acknowledgement):
+            signer = (record.member, record.header.key)
+            signer = self._signers.setdefault(signer, signer)
+            for subject in record.header.subject:
+                signers = self._signers_of.get(subject, ())
+                if signer not in signers:
+                    self._signers_of[subject] = (*signers, signer)
+        elif record.header.kind in TAKING_BACK:
+            self._new[record.id] = None
+        for waiting, member in self._waiting.pop(record.id, {}).items():
+            del self._waiting_of[member][record.id, waiting]
+            self._new[waiting] = None
+
+    def keys(self, adverse: bytes, member: str) -> frozenset[bytes]:
+        """The keys with which a member acknowledged an adverse record."""
+        return frozenset(key for name, key in self._signers_of.get(adverse, ()) if name == member)
+
+    @property
+    def owes(self) -> bool:
+        """Whether `take_new` would return records."""
+        return bool(self._new)
+
+    def look_at(self, adverse: bytes) -> None:
+        """Let `take_new` return a stored record that may still wait for its subject."""
+        self._new[adverse] = None
+
+    def was_looked_at(self, records: Iterable[AnyRecord]) -> None:
+        """Leave records out of `take_new`: an earlier process has acknowledged them, or had no reason to."""
+        for record in records:
+            self._new.pop(record.id, None)
+
+    def take_new(self) -> tuple[bytes, ...]:
+        """Ids of revocations and suspensions that arrived since the last call, or whose subject arrived since then."""
+        new, self._new = tuple(self._new), {}
+        return new
+
+    def wait_for(self, subject: bytes, adverse: AnyRecord) -> None:
+        """Let `take_new` return an adverse record again when its subject is held.
+
+        If a member has too many records waiting, its own oldest one is forgotten. Other members lose nothing.
+        """
+        self._waiting.setdefault(subject, {})[adverse.id] = adverse.member
+        queue = self._waiting_of.setdefault(adverse.member, {})
+        queue[subject, adverse.id] = None
+        if len(queue) > WAITING_PER_MEMBER_MAX:
+            oldest, forgotten = next(iter(queue))
+            del queue[oldest, forgotten]
+            del self._waiting[oldest][forgotten]
+            if not self._waiting[oldest]:
+                del self._waiting[oldest]

@@ -1,0 +1,100 @@
+"""Acknowledges the revocations and suspensions that this node holds, and says when a quorum has done so.
+
+A revocation is effective once a quorum q of the n members has acknowledged it. At most n - q members have then not
+acknowledged it, and at most f of the others lie. Together these are fewer than q. So a permit that rests on the revoked
+record gets no quorum any more.
+
+Spec: docs/spec/decision.md section 8.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.signing import key_id
+from comity.attestation.evaluation.adverse import takes_back
+from comity.attestation.evaluation.reporting_rights import credentials_above
+from comity.attestation.state_machines.node_certificates import nodes_of_members
+from comity.attestation.state_machines.record_set import Holdings
+from comity.protocol.bodies.governance import Acknowledgement
+from comity.protocol.limits import SUBJECTS_MAX
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord
+
+
+@dataclass(frozen=True, slots=True)
+class AcknowledgingMembers:
+    """The members that have acknowledged a revocation or suspension.
+
+    Attributes:
+        acknowledged: the members of the newest epoch whose nodes have all acknowledged it, sorted.
+        missing: the other members of the newest epoch, sorted.
+    """
+
+    acknowledged: tuple[str, ...]
+    missing: tuple[str, ...]
+    quorum: int
+
+    @property
+    def effective(self) -> bool:
+        return len(self.acknowledged) >= self.quorum
+
+
+def acknowledge(holdings: Holdings, author: Author, now: int) -> tuple[SignedRecord, ...]:
+    """Acknowledge, with this node's key, the new revocations and suspensions of records that are held.
+
+    New are those that arrived since the last call, or whose subject did. Call it when they are on disk.
+    Only a record whose author may take its subject back is acknowledged, even if it is a suspension that has ended.
+    """
+    owed: list[bytes] = []
+    for adverse_id in holdings.acknowledged.take_new():
+        if author.signer.key_id in _acknowledging_keys(holdings, adverse_id, author.member):
+            continue
+        record = holdings.peek(adverse_id)
+        if record is not None and _takes_something_back(holdings, record):
+            owed.append(adverse_id)
+    body = Acknowledgement(salt=NO_SALT)
+    batches = (sorted(owed[start : start + SUBJECTS_MAX]) for start in range(0, len(owed), SUBJECTS_MAX))
+    return tuple(author.write("acknowledgement", body, now, subject=tuple(batch)) for batch in batches)
+
+
+def _acknowledging_keys(holdings: Holdings, adverse: bytes, member: str) -> frozenset[bytes]:
+    holdings.state.bring_about((adverse,))
+    return holdings.acknowledged.keys(adverse, member)
+
+
+def _takes_something_back(holdings: Holdings, record: AnyRecord) -> bool:
+    """Whether a record takes back one of its subjects that is held. If a subject is not held, the record waits for it.
+
+    A record has no effect if votes skip it because there are too many about its subject.
+    Its signer must be of the subject's member: the organization, the subject's signer (any node for a voucher or an
+    offer), or a key above that signer. A suspension counts also after its end.
+    """
+    for subject in record.header.subject:
+        target = holdings.get(subject)
+        if target is None:
+            holdings.acknowledged.wait_for(subject, record)
+            continue
+        links = credentials_above([target], holdings.get)
+        looked_at = (adverse.id for adverse in holdings.adverse_about((subject,)))
+        if takes_back(record, target, links, None) and record.id in looked_at:
+            return True
+    return False
+
+
+def acknowledging_members(holdings: Holdings, adverse: bytes, now: int) -> AcknowledgingMembers:
+    """The members that have acknowledged a revocation or suspension, by the records that this node holds.
+
+    A member has acknowledged it when each of its nodes has, because each node may cast the member's vote. The newest
+    certificate in force of each node counts.
+    """
+    nodes = nodes_of_members(holdings, now)
+    epoch = holdings.epoch
+    acknowledged: list[str] = []
+    for member in sorted(epoch.members):
+        keys = {key_id(record.body.key) for record in nodes.get(member, {}).values()}
+        if keys and keys <= _acknowledging_keys(holdings, adverse, member):
+            acknowledged.append(member)
+    missing = sorted(set(epoch.members) - set(acknowledged))
+    return AcknowledgingMembers(tuple(acknowledged), tuple(missing), epoch.quorum)

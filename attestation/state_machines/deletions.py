@@ -1,0 +1,42 @@
+"""The record by which a writer says that it has deleted the files of a version, or has looked and found none.
+
+It is adverse by its outcome, so every member pulls it. Its subject is not the version, so no judgement reads it.
+
+Spec: docs/spec/lineage.md section 5.1.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.state_machines.record_set import Holdings
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord, only
+
+DELETED: Final = "deleted"
+EXCHANGE, STORE = "exchange", "store"
+"""The places: the copies for partners, and the writer's own files."""
+
+
+def deletion_subject(version: bytes) -> bytes:
+    return sha256(DELETED.encode() + version)
+
+
+def deletion(author: Author, version: bytes, place: str, files: int, at: int) -> SignedRecord:
+    """Sign that some files of a version were deleted in a place, and that none was left there."""
+    body = Observation(
+        NO_SALT, DELETED, parameters={"files": files, "place": place, "version": version.hex()}
+    )
+    return author.write("observation", body, at, subject=(deletion_subject(version),), outcome="withdrawn")
+
+
+def deletions(
+    holdings: Holdings, version: bytes, writer: str, place: str
+) -> list[VerifiedRecord[Observation]]:
+    """The deletions of a version in a place. Only the node of its writer can have seen them."""
+    held = only(Observation, holdings.adverse_about({deletion_subject(version)}))
+    wanted = (writer, "node", DELETED, place)
+    return [r for r in held if (r.member, r.role, r.body.claim, r.body.parameters.get("place")) == wanted]

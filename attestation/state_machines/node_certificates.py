@@ -1,0 +1,81 @@
+"""Selects the node certificates that are in force, have ended, or belong to former members; never revoked ones."""
+
+from __future__ import annotations
+
+from comity.attestation.evaluation.adverse import takes_back
+from comity.attestation.state_machines.record_set import Holdings
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord
+
+
+def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+    """The certificates of members' nodes that are in force at `now` and not taken back, the newest first.
+
+    Only the organization's own key can take its certificate back. Records by other members or by the organization's
+    agents disconnect no node.
+
+    If an organization has given up a key, certificates by the old key count until it has certified a node with its
+    current key. Other members learn of the new certificate over the old connections.
+    """
+    certificates = holdings.every(NodeCertificate)
+    moved_on = {record.member for record in certificates if is_rooted(record, holdings)}
+    in_force: list[VerifiedRecord[NodeCertificate]] = []
+    for record in certificates:
+        body = record.body
+        if record.member not in holdings.epoch.members or not body.not_before <= now < body.not_after:
+            continue
+        if record.member in moved_on and not is_rooted(record, holdings):
+            continue
+        if not _is_taken_back(record, holdings, now):
+            in_force.append(record)
+    return sorted(in_force, key=_signing_order, reverse=True)
+
+
+def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+    """The newest certificate of each node of the members that have none in force, if it has ended and nothing else.
+
+    The organization may have signed a new one that has not arrived here. If so, only its own node can bring it.
+    """
+    served = {record.member for record in certificates_in_force(holdings, now)}
+    newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
+    for record in sorted(holdings.every(NodeCertificate), key=_signing_order):
+        absent = record.member in holdings.epoch.members and record.member not in served
+        if absent and is_rooted(record, holdings):
+            newest[record.body.node] = record
+    ended = (record for record in newest.values() if record.body.not_after <= now)
+    return [record for record in ended if not _is_taken_back(record, holdings, now)]
+
+
+def former_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
+    """The newest certificate of each node of the organizations that have left the coalition, also after its end.
+
+    Such a node may have been away when the others changed the coalition. It learns from them that it has left. Nobody
+    could bring them a new certificate.
+    """
+    newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
+    for record in sorted(holdings.every(NodeCertificate), key=_signing_order):
+        if record.member not in holdings.epoch.members:
+            newest[record.body.node] = record
+    return [record for record in newest.values() if not _is_taken_back(record, holdings, now)]
+
+
+def _signing_order(record: AnyRecord) -> tuple[int, int, bytes]:
+    return record.header.at, record.header.number, record.id
+
+
+def _is_taken_back(certificate: AnyRecord, holdings: Holdings, now: int) -> bool:
+    adverse = holdings.state.adverse_about({certificate.id})
+    return any(takes_back(record, certificate, {}, now) for record in adverse)
+
+
+def is_rooted(certificate: AnyRecord, holdings: Holdings) -> bool:
+    """Whether the newest epoch gives the organization the key that signed a certificate."""
+    return certificate.root_key in holdings.epoch.organization_keys(certificate.member)
+
+
+def nodes_of_members(holdings: Holdings, now: int) -> dict[str, dict[str, VerifiedRecord[NodeCertificate]]]:
+    """The newest certificate in force of each node, by member and by the name of the node."""
+    nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
+    for record in certificates_in_force(holdings, now):
+        nodes.setdefault(record.member, {}).setdefault(record.body.node, record)
+    return nodes

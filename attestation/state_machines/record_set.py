@@ -1,0 +1,702 @@
+"""Admits, parks or rejects a member's records, indexes them, and keeps the epochs and policies in force.
+
+Records are verified on the way in, and found again by id, subject and name.
+The order of arrival does not matter. If the authority of a record has not arrived yet, the record is parked, up to a
+limit. It is looked at again when the authority arrives. A record that does not verify is rejected with the reason.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from copy import copy
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final, NamedTuple, cast, overload
+
+from comity.attestation.authority.epochs import EpochState, verify_genesis, verify_successor
+from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.authority.waiting_records import WaitingRecords
+from comity.attestation.evaluation.adverse import may_take_back
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy, Governance
+from comity.attestation.evaluation.reporting_rights import credentials_above
+from comity.attestation.policy.rules import compile_rules, rule_beyond
+from comity.attestation.state_machines.accusation_index import AccusationIndex
+from comity.attestation.state_machines.acknowledgement_index import AcknowledgementIndex
+from comity.attestation.state_machines.ballots import Ballots
+from comity.attestation.state_machines.recent_records import RecentRecords
+from comity.attestation.state_machines.ticket_runs import Launches
+from comity.attestation.state_machines.tracked_intent import News
+from comity.protocol.bodies.accountability import Misbehaviour
+from comity.protocol.bodies.contradictions import RULES, Slot, round_of, slot_of
+from comity.protocol.bodies.governance import (
+    Comment,
+    Credential,
+    Epoch,
+    NodeCertificate,
+    OwnerPolicy,
+    Policy,
+    Taxonomy,
+)
+from comity.protocol.decision_inputs.editions import Edition, engine_for, excess
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK, State
+from comity.protocol.decision_inputs.launch_tickets import TicketOfMember, is_second_run
+from comity.protocol.decision_inputs.unread_records import read_brief
+from comity.protocol.decision_inputs.vouchers import Voucher
+from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
+from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
+from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.kinds import KIND_OF, kinds_with
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a, only
+
+_READ_LATER: Final = kinds_with("read_later")
+PERMITS_READ_MAX: Final = 1_024
+"""Permits whose records were read from the store. That is more than the permits that are in use at one time."""
+SLOTS_HELD_MAX: Final = 16_384
+"""Slots whose actuations are remembered. For other slots the store is read again."""
+SLOT_RIVALS_MAX: Final = ADVERSE_PER_VOTE_MAX + 1
+"""Actuations of one slot that are remembered, the first by id. A vote could not name more of them."""
+EPOCHS_COMING_MAX: Final = 16
+"""Epochs that all members have signed and that have not begun. This organization has signed each of them, too."""
+ROUNDS_HELD_MAX: Final = 65_536
+"""Asks and votes that are remembered, to notice a second one for the same intent and t."""
+REMARKS_MAX: Final = 16
+"""Comments of one member on one record that are read. A member proposes, declines or withdraws an epoch once."""
+VOUCHERS_HELD_MAX: Final = 1_024
+"""Vouchers of one member that are looked at: those that end last. A carrier joins small ones, so it has far fewer."""
+CONTRADICTIONS_MAX: Final = 4
+"""Contradictions of one member that wait for a proof. They are enough to expose a member that has more of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The result of offering records: each new record was admitted, parked or rejected."""
+
+    admitted: tuple[AnyRecord, ...]
+    parked: tuple[SignedRecord, ...]
+    rejected: tuple[tuple[SignedRecord, VerificationError | DecodeError], ...]
+
+
+class VoucherEntry(NamedTuple):
+    """A voucher in the index of its member. The order of the fields is the order of that index."""
+
+    not_after: int
+    onward_crossings: int
+    id: bytes
+
+
+def require_rules(record: AnyRecord) -> None:
+    """Reject a policy whose rules do not compile, like any other malformed record.
+
+    Raises:
+        DecodeError: naming line and column.
+    """
+    if isinstance(record.body, Policy | OwnerPolicy) and record.body.rules:
+        compile_rules(record.body.rules)
+
+
+class Holdings:
+    """The records that one member holds in one coalition.
+
+    Args:
+        engines: the engines that this member can judge by, by their ids.
+        load: finds a record that is stored but not in memory, by its id.
+        load_about: finds stored records of the execution log that name a subject.
+        load_slot: finds stored promoted actuations of a slot.
+        load_launches: finds stored intents under a launch ticket, one for each of the first runs.
+        examines: whether rules are compiled, and contradictions looked for, when records arrive. A reader of a bundle
+            does both later, for the records that it keeps.
+    """
+
+    def __init__(
+        self,
+        engines: Mapping[bytes, Edition],
+        load: Callable[[bytes], SignedRecord | None] | None = None,
+        load_about: Callable[[bytes], Iterable[SignedRecord]] | None = None,
+        load_slot: Callable[[Slot], Iterable[SignedRecord]] | None = None,
+        load_launches: Callable[[TicketOfMember], Iterable[SignedRecord]] | None = None,
+        *,
+        examines: bool = True,
+    ) -> None:
+        self.directory = KeyDirectory()
+        self.state = State(read=self._read_stored)
+        self.engines = engines
+        self._load = load
+        self._load_about = load_about
+        self._load_slot = load_slot
+        self._examines = examines
+        self._epochs: list[EpochState] = []
+        self._coming: list[EpochState] = []
+        self.domains: set[str] = set()
+        """The domains in which members write or have written assets, with those of former members."""
+        self._ballots: Ballots | None = None
+        self._comment_ids: dict[tuple[bytes, str], list[bytes]] = {}
+        self._engine_of_epoch: tuple[int, tuple[bytes, Edition]] | None = None
+        self._execution = RecentRecords()
+        self._about: dict[bytes, set[bytes]] = {}
+        self._permits_read: OrderedDict[bytes, None] = OrderedDict()
+        self._by_body: dict[tuple[str, bytes], bytes] = {}
+        self._parking = WaitingRecords()
+        self._slots: OrderedDict[Slot, set[bytes]] = OrderedDict()
+        self._rounds: OrderedDict[bytes, bytes] = OrderedDict()
+        self._contradictions: dict[str, list[tuple[bytes, bytes]]] = {}
+        self.vouchers: dict[str, list[VoucherEntry]] = {}
+        """The vouchers of each member, in ascending order."""
+        self.launches = Launches(load_launches)
+        self.accused = AccusationIndex()
+        self.acknowledged = AcknowledgementIndex()
+        self.sets_aside: Callable[[bytes], bool] = lambda _: False
+        """Whether this member does not rely on one of its own credentials for now. It changes no judgement."""
+        self.holder = ""
+        """The member whose node holds the records, if a node does."""
+        self._news = News()
+        self._governance: Governance | None = None
+
+    # Epochs
+
+    def adopt(
+        self, record: SignedRecord, now: int | None = None, commits: Iterable[SignedRecord] = ()
+    ) -> EpochState:
+        """Verify the next epoch, or first a genesis, and add it to the chain. A known epoch is only returned.
+
+        Args:
+            commits: commits of a ballot, beside those that are held.
+            now: this node's clock, in whole seconds. An epoch that begins later than `ASK_AHEAD_S` from now is kept,
+                and comes into force with `begin`. If `now` is None, the time is ignored, for example to read old
+                records.
+
+        Raises:
+            VerificationError, DecodeError: the record is not the next epoch, lacks a required signature or the commits
+                that chose it, or `EPOCHS_COMING_MAX` epochs already wait to begin.
+        """
+        chain, number = self.chain, record.header.number
+        if number < len(chain) and chain[number].id == record.id:
+            return chain[number]
+        held_commits = self.ballots.commits(record.id) if chain else ()
+        state = (
+            verify_successor(chain[-1], record, (*held_commits, *commits))
+            if chain
+            else verify_genesis(record)
+        )
+        is_early = now is not None and state.body.started > now + ASK_AHEAD_S
+        if len(self._coming) >= EPOCHS_COMING_MAX:
+            raise VerificationError(
+                "epoch_early",
+                "cannot accept this epoch, because too many earlier epochs have not started yet",
+                record.id,
+            )
+        # Records of new members verify from now on. The epoch in force decides which records count.
+        self.directory.admit_members(state.body.members, state.body.ballot_keys)
+        (self._coming if is_early or self._coming else self._epochs).append(state)
+        self.domains.update(domain for member in state.members.values() for domain in member.namespaces)
+        self._ballots = Ballots(state, (*self.state.of_kind("prepare"), *self.state.of_kind("commit")))
+        self._governance = None
+        return state
+
+    def knows_epoch(self, record_id: bytes) -> bool:
+        """Whether an epoch is in the chain, including epochs that have not begun."""
+        return any(state.id == record_id for state in self.chain)
+
+    def begin(self, now: int) -> tuple[EpochState, ...]:
+        """Put the epochs in force whose time has come. Returns them."""
+        due = [state for state in self._coming if state.body.started <= now + ASK_AHEAD_S]
+        if due:
+            self._epochs += due
+            del self._coming[: len(due)]
+            self._governance = None
+        return tuple(due)
+
+    @property
+    def begins_next(self) -> int | None:
+        """The time from which `begin` puts another epoch in force; None if no epoch waits."""
+        return self._coming[0].body.started - ASK_AHEAD_S if self._coming else None
+
+    @property
+    def epoch(self) -> EpochState:
+        if not self._epochs:
+            raise LocalProtocolError("no epoch has been loaded yet")
+        return self._epochs[-1]
+
+    @property
+    def newest(self) -> EpochState:
+        """The last epoch of the chain, whether or not it has begun."""
+        return self.ballots.epoch
+
+    @property
+    def ballots(self) -> Ballots:
+        """The ballots on the epoch after the newest one."""
+        if self._ballots is None:
+            raise LocalProtocolError("no epoch has been loaded yet")
+        return self._ballots
+
+    @property
+    def epochs(self) -> Mapping[bytes, EpochState]:
+        return MappingProxyType({state.id: state for state in self._epochs})
+
+    @property
+    def chain(self) -> tuple[EpochState, ...]:
+        """All epochs, including those that have not begun."""
+        return (*self._epochs, *self._coming)
+
+    def epoch_records(self) -> tuple[SignedRecord, ...]:
+        return tuple(state.verified.record for state in self._epochs)
+
+    @property
+    def engine(self) -> bytes:
+        """The engine that judges now."""
+        return self._engine()[0]
+
+    @property
+    def edition(self) -> Edition:
+        return self._engine()[1]
+
+    def _engine(self) -> tuple[bytes, Edition]:
+        """The engine for the epoch in force, and its edition. Every record that arrives asks for it."""
+        epoch = self.epoch
+        if self._engine_of_epoch is None or self._engine_of_epoch[0] != epoch.number:
+            self._engine_of_epoch = (epoch.number, engine_for(epoch.body.engines, self.engines))
+        return self._engine_of_epoch[1]
+
+    def governance(self) -> Governance | None:
+        """The governance in force, compiled; None until the taxonomy and the policies of the epoch have arrived.
+
+        A former member still gets epochs, and no policies. It keeps the last governance that it holds.
+        """
+        if self._governance is None and self._epochs:
+            epochs = reversed(self._epochs) if self._is_former_member() else [self.epoch]
+            self._governance = next(filter(None, map(self.governance_at, epochs)), None)
+        return self._governance
+
+    def _is_former_member(self) -> bool:
+        if self.holder in self.epoch.members:
+            return False
+        return any(self.holder in epoch.members for epoch in self._epochs)
+
+    def judging_by(self, governance: Governance) -> Holdings:
+        """The same holdings, as if another governance were in force. They are for dry runs: do not add to them."""
+        supposed = copy(self)
+        supposed._governance = governance  # noqa: SLF001  # an object of this class
+        return supposed
+
+    def missing_bodies(self) -> tuple[bytes, ...]:
+        """Digests of the taxonomy and the policies that the epoch names and that are not held."""
+        if not self._epochs:
+            return ()
+        return tuple(
+            digest for kind, digest in self.epoch.body.governing() if (kind, digest) not in self._by_body
+        )
+
+    def governance_at(
+        self, epoch: EpochState, judged_by: tuple[bytes, Edition] | None = None
+    ) -> Governance | None:
+        """An epoch with its taxonomy and compiled policies; None if one of them is not held or does not compile.
+
+        Args:
+            judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
+        """
+        body = epoch.body
+        taxonomy = self._body_of(Taxonomy, body.taxonomy)
+        if taxonomy is None:
+            return None
+        bundles: list[CompiledPolicy] = []
+        engine, edition = judged_by or engine_for(body.engines, self.engines)
+        for digest in body.policies:
+            policy = self._body_of(Policy, digest)
+            if policy is None:
+                return None
+            try:
+                bundles.append(
+                    CompiledPolicy(digest, policy, compile_rules(policy.rules), edition, epoch.coalition)
+                )
+            except DecodeError:
+                # The policy arrived before the epoch that names it, so its rules were not compiled then. It binds
+                # nobody.
+                return None
+        # A voter knows its own epoch and the earlier ones. Anyone who judges again later must not use later epochs.
+        known_epochs = {state.id: state for state in self._epochs[: epoch.number + 1]}
+        return Governance(epoch, MappingProxyType(known_epochs), taxonomy, tuple(bundles), engine, edition)
+
+    def sentences_at(self, epoch: bytes) -> dict[str, str]:
+        """The sentences that the held policies of an epoch give their rules. No rule is compiled for that."""
+        state = self.epochs.get(epoch)
+        if state is None:
+            return {}
+        policies = (self._body_of(Policy, digest) for digest in state.body.policies)
+        return {rule: text for policy in filter(None, policies) for rule, text in policy.sentences.items()}
+
+    def governing(self, epoch: Epoch) -> list[SignedRecord]:
+        """The records of the taxonomy and the policies of an epoch. Records that are not held are left out."""
+        records = (self.with_body(kind, digest) for kind, digest in epoch.governing())
+        return [verified.record for verified in records if verified is not None]
+
+    def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:
+        """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
+        return self.get(self._by_body.get((kind, digest)))
+
+    def _body_of(self, form: type[B], digest: bytes) -> B | None:
+        record = self.with_body(KIND_OF[form], digest)
+        return record.body if is_a(record, form) else None
+
+    # Records
+
+    def admit(
+        self,
+        records: Iterable[SignedRecord],
+        source: str = "",
+        *,
+        examined: bool = False,
+        verified_before: bool = False,
+    ) -> Admission:
+        """Verify and hold records, and then the parked records that waited for them.
+
+        A record is parked until its authority arrives: the certificate or credential for its key. Epochs, records of
+        other coalitions and records that fail a check are returned as rejected. Records in memory are skipped.
+
+        Args:
+            source: the sender of the records. If a source has too many parked records, its oldest are dropped.
+            examined: skip the checks that the epoch's engines can read a record, and that binding rules compile.
+                An earlier process has made them. They are also skipped for records that this call unparks.
+            verified_before: skip the checks of signatures, names and proofs, except for unparked records.
+        """
+        admitted: list[AnyRecord] = []
+        parked: list[SignedRecord] = []
+        rejected: list[tuple[SignedRecord, VerificationError | DecodeError]] = []
+        queue = deque((record, source, verified_before) for record in records)
+        while queue:
+            record, sender, was_verified = queue.popleft()
+            if self.peek(record.id) is not None:
+                continue
+            problem = self._header_problem(record)
+            if problem is not None:
+                rejected.append((record, problem))
+                continue
+            missing_authority = self._missing_authority(record)
+            if missing_authority is not None:
+                self._parking.park(record, sender, missing_authority)
+                parked.append(record)
+                continue
+            try:
+                verified = verify(record, self.directory, verified_before=was_verified)
+                if not examined:
+                    self._require_readable(verified)
+                    if self._must_compile_rules(verified):
+                        require_rules(verified)
+            except (VerificationError, DecodeError) as exc:
+                rejected.append((record, exc))
+                continue
+            self._hold(verified)
+            admitted.append(verified)
+            if isinstance(verified.body, NodeCertificate | Credential):
+                self.directory.admit(verified)
+                for unparked, its_sender in self._parking.unpark(verified.id):
+                    queue.append((unparked, its_sender, False))  # Its signature is always verified.
+        admitted_ids = {record.id for record in admitted}
+        still_parked = tuple(record for record in parked if record.id not in admitted_ids)
+        return Admission(tuple(admitted), still_parked, tuple(rejected))
+
+    def _missing_authority(self, record: SignedRecord) -> bytes | None:
+        """The id of an authority that a record has to wait for, or None. Stored authorities are read first."""
+        authority = self.directory.wants(record)
+        while authority is not None and authority in self.state.unread:
+            # Reading the authority admits it, which adds its key to the directory.
+            self.state.get(authority)
+            authority = self.directory.wants(record)
+        return authority
+
+    def expect(self, headers: Iterable[tuple[bytes, bytes]]) -> None:
+        """Take note of stored governance records that this member has held before, by their ids and headers.
+
+        Most of them are read when a query needs them. Kinds of which there are few are read now.
+        """
+        unread = self.state.unread
+        briefs = {record_id: read_brief(header) for record_id, header in headers}
+        for record_id, brief in briefs.items():
+            if brief.kind != "epoch":
+                unread.add(record_id, brief)
+        for record_id, brief in briefs.items():
+            if brief.kind in TAKING_BACK and not all(subject in briefs for subject in brief.subject):
+                self.acknowledged.look_at(record_id)
+        self._read_stored(
+            unread.take(record_id for record_id, brief in briefs.items() if brief.kind not in _READ_LATER)
+        )
+
+    def _read_stored(self, ids: Iterable[bytes]) -> None:
+        stored = (self._load(record_id) for record_id in ids) if self._load is not None else ()
+        records = (record for record in stored if record is not None)
+        self.acknowledged.was_looked_at(self.admit(records, examined=True, verified_before=True).admitted)
+
+    def hold(self, verified: AnyRecord) -> None:
+        """Hold a record of the execution log that was verified under this directory already."""
+        if self.peek(verified.id) is None:
+            self._hold(verified)
+
+    def _must_compile_rules(self, record: AnyRecord) -> bool:
+        """Whether the rules of a record have to compile now: the rules of owners, and of policies that an epoch names.
+
+        Any member can publish a policy. It binds nobody, and is not compiled, until an epoch names it.
+        """
+        if not self._examines:
+            return False
+        if not isinstance(record.body, Policy):
+            return True
+        digest = record.header.body.digest
+        return any(digest in state.body.policies for state in self.chain)
+
+    def _require_readable(self, record: AnyRecord) -> None:
+        """Reject a record that members with an older edition refuse. Otherwise it would bind these members, too.
+
+        Raises:
+            DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
+        """
+        size = len(record.record.body_bytes or b"")
+        overrun = excess(record.body, self.edition, size) if self._examines else None
+        if overrun is not None:
+            raise DecodeError(
+                f"the record exceeds a limit of the coalition's policy evaluation engines: `{overrun.what}`"
+                f" is {overrun.count}, but the epoch's engines support at most {overrun.most}"
+            )
+        rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
+        if rule := rule_beyond(rules, self.edition):
+            raise DecodeError(f"unsupported policy feature: {rule}, which the epoch's engines do not support")
+
+    def _header_problem(self, record: SignedRecord) -> VerificationError | None:
+        if record.header.kind == "epoch":
+            return VerificationError(
+                "author_wrong", "an epoch cannot be submitted as an ordinary record", record.id
+            )
+        if not self._epochs or record.header.coalition != self.epoch.coalition:
+            return VerificationError(
+                "record_foreign", "the record belongs to a different coalition", record.id
+            )
+        return None
+
+    def authorities_wanted(self) -> tuple[bytes, ...]:
+        """Ids of the authorities that parked records wait for."""
+        return self._parking.wanted()
+
+    def _hold(self, verified: AnyRecord) -> None:
+        header = verified.header
+        if verified.record.kind.log_of(header.outcome) == "governance":
+            self.state.add(verified)
+        else:
+            self._execution.hold(verified)
+            for subject in header.subject:
+                self._about.setdefault(subject, set()).add(verified.id)
+            if self._load is not None:
+                # Old records may leave memory only if they can be loaded again.
+                while (oldest := self._execution.let_go()) is not None:
+                    self._let_go(oldest)
+        if self._examines:
+            self._index_and_find_contradictions(verified)
+        if header.kind in ("prepare", "commit"):
+            self.ballots.add(verified)
+        if header.kind == "comment":
+            for subject in header.subject:
+                remarks = self._comment_ids.setdefault((subject, verified.member), [])
+                insort(remarks, verified.id)
+                del remarks[REMARKS_MAX:]
+        if isinstance(verified.body, Voucher):
+            statement = verified.body.statement
+            entry = VoucherEntry(statement.not_after, len(statement.onward), verified.id)
+            entries = {*self.vouchers.get(verified.member, ()), entry}
+            self.vouchers[verified.member] = sorted(entries)[-VOUCHERS_HELD_MAX:]
+        if header.kind in ("taxonomy", "policy"):
+            body_key = (header.kind, header.body.digest)
+            self._by_body[body_key] = min(self._by_body.get(body_key, verified.id), verified.id)
+            self._governance = None
+
+    def let_go_unused(self) -> None:
+        """Remove the decisions' records that were not used since the last call. The store still has them."""
+        for record in self._execution.let_go_unused():
+            self._let_go(record)
+
+    def _let_go(self, record: AnyRecord) -> None:
+        """Remove a record from the indexes. The next query about its subjects or its slot reads the store again."""
+        slot = slot_of(record)
+        if slot is not None:
+            self._slots.pop(slot, None)
+        for subject in record.header.subject:
+            self._permits_read.pop(subject, None)
+            record_ids = self._about.get(subject, set())
+            record_ids.discard(record.id)
+            if not record_ids:
+                self._about.pop(subject, None)
+
+    def _index_and_find_contradictions(self, verified: AnyRecord) -> None:
+        """Index a record, and note its contradictions for a later proof of misbehaviour. The record stays held.
+
+        A key may sign one ask and one vote per intent and t (a round), and a member may promote one version per
+        generation of a partition (a slot).
+        """
+        round_ = round_of(verified)
+        if round_ is not None:
+            # A digest takes less memory than the names and ids in a round.
+            digest = sha256(encode(list(round_)))
+            self._note_contradiction(verified, self._rounds.setdefault(digest, verified.id))
+            if len(self._rounds) > ROUNDS_HELD_MAX:
+                self._rounds.popitem(last=False)
+        slot = slot_of(verified)
+        if slot is not None:
+            version_ids = self._versions_in(slot)
+            version_ids.add(verified.id)
+            self._note_contradiction(verified, min(version_ids))
+            self._note_contradiction(verified, max(version_ids))
+        self.launches.add(verified)
+        if is_a(verified, Misbehaviour):
+            self.accused.add(verified, self.directory)
+        self.acknowledged.add(verified)
+        self._news.add(verified)
+
+    def take_news(self) -> News:
+        """The records that were held since the last call."""
+        news, self._news = self._news, News()
+        return news
+
+    def _note_contradiction(self, verified: AnyRecord, other: bytes) -> None:
+        if other != verified.id:
+            pair = (min(verified.id, other), max(verified.id, other))
+            self.put_back(verified.member, pair)
+
+    def put_back(self, member: str, pair: tuple[bytes, bytes]) -> None:
+        """Keep a contradiction for the next call of `take_contradictions`.
+
+        The newest `CONTRADICTIONS_MAX` of each member are kept, so no member crowds out the others.
+        """
+        waiting = self._contradictions.setdefault(member, [])
+        if pair not in waiting:
+            waiting.append(pair)
+            del waiting[:-CONTRADICTIONS_MAX]
+
+    def take_contradictions(self) -> tuple[tuple[AnyRecord, AnyRecord], ...]:
+        """Pairs of records that contradict each other, found since the last call, without those that were proved."""
+        if not self._contradictions:
+            return ()
+        pairs, self._contradictions = self._contradictions, {}
+        unproved = (pair for member in sorted(pairs) for pair in pairs[member] if not self._is_proved(pair))
+        record_pairs = [(self.get(one), self.get(other)) for one, other in unproved]
+        return tuple((one, other) for one, other in record_pairs if one is not None and other is not None)
+
+    def _is_proved(self, pair: tuple[bytes, bytes]) -> bool:
+        proofs = only(Misbehaviour, self.state.adverse_about(pair))
+        return any(proof.body.rule in RULES and proof.header.subject == pair for proof in proofs)
+
+    def discounted(self, epoch: bytes) -> frozenset[str]:
+        """Members that are shown to have cast two votes under an epoch. Their votes do not count towards a quorum."""
+        state = next((state for state in reversed(self._epochs) if state.id == epoch), None)
+        return self.accused.discounted(state) if state is not None else frozenset()
+
+    def promoted_in(self, slot: Slot) -> frozenset[bytes]:
+        """Ids of the promoted actuations of a slot that are held or stored."""
+        return frozenset(self._versions_in(slot))
+
+    def adverse_about(self, subjects: Iterable[bytes]) -> tuple[AnyRecord, ...]:
+        """Adverse records about any of the subjects, in the order of their ids.
+
+        Revocations and suspensions are included if the subject is held and their author may take it back. Those by
+        other authors have no effect, and crowd out no valid ones.
+        """
+        return self.state.adverse_about(subjects, self._may_take_back)
+
+    def remarks_on(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
+        """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
+        by_member = (self._comment_ids.get((subject, member), ()) for member in self.epoch.members)
+        return only(Comment, map(self.peek, sorted(comment for ids in by_member for comment in ids)))
+
+    def _may_take_back(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
+        target = self.get(subject)
+        if target is None:
+            return frozenset()
+        return may_take_back(target, credentials_above([target], self.get))
+
+    def peek(self, record_id: bytes) -> AnyRecord | None:
+        """A record that is in memory."""
+        # Most are of the execution log.
+        return self._execution.get(record_id) or self.state.get(record_id)
+
+    @overload
+    def get(self, record_id: bytes | None) -> AnyRecord | None: ...
+    @overload
+    def get(self, record_id: bytes | None, form: type[B]) -> VerifiedRecord[B] | None: ...
+    def get(self, record_id: bytes | None, form: type[Form] = Form) -> AnyRecord | None:
+        """A record that is held. If it is not in memory, it is loaded and verified again.
+
+        Args:
+            record_id: None, as in a field that names no record, finds nothing.
+            form: the form of the body. A record of another kind counts as absent. If that difference matters, ask
+                without a form.
+        """
+        if record_id is None:
+            return None
+        record = self.peek(record_id)
+        if record is None and self._load is not None:
+            stored = self._load(record_id)
+            if stored is not None and stored.header.kind != "epoch":
+                self.admit([stored])
+                record = self.peek(record_id)
+        return record if is_a(record, form) else None
+
+    def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
+        """The held records with these ids whose bodies have this form, in the order of `ids`."""
+        return only(form, map(self.get, ids))
+
+    def every(self, form: type[B]) -> list[VerifiedRecord[B]]:
+        """The governance records of one kind, in the order of their ids."""
+        return cast("list[VerifiedRecord[B]]", self.state.of_kind(KIND_OF[form]))
+
+    def slot_rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
+        """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""
+        slot = slot_of(record)
+        if slot is None:
+            return ()
+        rival_ids = sorted(self._versions_in(slot) - {record.id})[:SLOT_RIVALS_MAX]
+        return tuple(self.get_all(rival_ids, Form))
+
+    def second_runs(self, intent: AnyRecord, tickets: Collection[AnyRecord]) -> tuple[AnyRecord, ...]:
+        """Intents of other runs under the launch ticket of an intent, if that ticket is valid for one run only."""
+        others = self.get_all(self.launches.others(intent), Form)
+        return tuple(run for run in others if any(is_second_run(intent, run, ticket) for ticket in tickets))
+
+    def _versions_in(self, slot: Slot) -> set[bytes]:
+        """The ids of the promoted versions of a slot: the first `SLOT_RIVALS_MAX` by id.
+
+        The result is the cached set itself. The store is read once, and again if the slot has left the cache.
+        """
+        version_ids = self._slots.get(slot)
+        if version_ids is None:
+            stored = self._load_slot(slot) if self._load_slot is not None else ()
+            version_ids = self._slots[slot] = {record.id for record in stored}
+            while len(self._slots) > SLOTS_HELD_MAX and self._load_slot is not None:
+                self._slots.popitem(last=False)
+        while len(version_ids) > SLOT_RIVALS_MAX:
+            version_ids.remove(max(version_ids))
+        return version_ids
+
+    def under(self, permit: bytes) -> tuple[AnyRecord, ...]:
+        """The records of starts and outputs under a permit, as `about` returns them.
+
+        The store is read once per permit, because new records are admitted here when they are written. That matters for
+        a permit with many partitions, each of which has its own start.
+        """
+        if permit not in self._permits_read:
+            self._permits_read[permit] = None
+            while len(self._permits_read) > PERMITS_READ_MAX:
+                self._permits_read.popitem(last=False)
+            return self.about(permit)
+        self._permits_read.move_to_end(permit)
+        return self._held_about(permit)
+
+    def about(self, subject: bytes) -> tuple[AnyRecord, ...]:
+        """Held records of the execution log that name a subject, in the order of their ids.
+
+        Use `adverse_about` for records that count against the subject.
+        """
+        if self._load_about is not None:
+            self.admit(self._load_about(subject))
+        return self._held_about(subject)
+
+    def _held_about(self, subject: bytes) -> tuple[AnyRecord, ...]:
+        return tuple(self.get_all(sorted(self._about.get(subject, ())), Form))

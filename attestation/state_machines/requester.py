@@ -1,0 +1,753 @@
+"""Asks for votes on an intent, signs its permit or refusal, and retries or expires it while it is deferred.
+
+A machine without IO: `handle(now, event) -> effects`. Only the requester's node opens a new t: when a record
+arrives that changes what can be relied on, when a silent member becomes reachable, or when votes timed out.
+
+Laws:
+1. Never two asks for one (intent, t).
+2. An ask is stored before it is sent; a permit before it is used.
+3. The choice of votes gives no advantage: the tally alone decides what the votes support.
+
+Spec: docs/spec/decision.md sections 1 and 5.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.evaluation.evaluation_context import Fault
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.evaluation.reviews import is_statement
+from comity.attestation.evaluation.tally import (
+    PermittedByQuorum,
+    RefusedByQuorum,
+    Undecided,
+    contradicted,
+    could_be_more,
+    countable,
+    left_to_wait_for,
+    tally,
+)
+from comity.attestation.state_machines.evaluation_context import adverse_to, build_case
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.tracked_intent import (
+    ENDED,
+    UNDECIDED,
+    Standing,
+    TrackedIntent,
+    decisive,
+    next_batch,
+    pause_after,
+)
+from comity.attestation.state_machines.vote_request_records import (
+    VOTES_WAIT_S,
+    RecordsForAsk,
+    attached_to,
+    gather,
+    records_within,
+    votes_wait_s,
+)
+from comity.protocol.bodies.execution import Claim, Intent, Observation, Permit, Refusal, Vote
+from comity.protocol.bodies.outcome import Mode, union
+from comity.protocol.decision_inputs.record_dependencies import lineage_of
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.limits import (
+    ASK_AGE_S_MAX,
+    ASK_AHEAD_S,
+    ASK_BACKOFF_S_MAX,
+    ASK_PAST_S,
+    ASKS_PER_INTENT_MAX,
+    FRAME_BYTES_MAX,
+    START_MARGIN_S,
+)
+from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import VerifiedRecord
+
+NEWS_GAP_S: Final = 1.0
+"""Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
+
+EVIDENCE_WAIT_S: Final = 30.0
+"""How long the first ask waits for a device or for vouchers. Otherwise the intent could be permitted without them."""
+
+BETTER_VOTES_S: Final = 3 * VOTES_WAIT_S
+"""How long silent members are asked again if a permit would need a contradicted vote. One lost message is common."""
+
+HURRIES_MAX: Final = 5
+"""Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
+
+A liar could always say so."""
+RETURNS_MAX: Final = 3
+"""Asks of one intent that come early because a certain member is back.
+
+A liar can leave and return as it likes, and the number of asks is limited. With 13 members, four of them liars, these
+are 12 of 50 asks."""
+OVER_KEPT_MAX: Final = 64
+"""Finished intents that stay in memory: the last ones that were used. Others are loaded when they are needed."""
+
+_BRIEF_DECLINES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
+"""Codes of members that vote again after a few seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class IntentFiled:
+    """An intent of this organization, with records that came with it (a launch ticket, evidence).
+
+    Attributes:
+        after: the last t of an ask in an earlier process. New asks have a later t.
+        asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
+        together: as in `TrackedIntent`.
+        attests: whether a device is about to give evidence. The first ask waits for it, for a limited time.
+        collects: whether vouchers are about to be collected. The first ask waits for them in the same way.
+    """
+
+    intent: SignedRecord
+    offered: tuple[SignedRecord, ...] = ()
+    after: int = 0
+    asks: int = 0
+    together: bool = False
+    attests: bool = False
+    collects: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class EvidenceArrived:
+    """New evidence replaces that of an intent. With `asks`, the members are asked again in any case."""
+
+    intent: bytes
+    attestation: SignedRecord
+    asks: bool
+
+
+@dataclass(frozen=True, slots=True)
+class VoteArrived:
+    ask: bytes
+    vote: SignedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class VoterAbstained:
+    """A voter abstains. `missing` are records that it wants with the ask."""
+
+    member: str
+    ask: bytes
+    code: str
+    missing: tuple[bytes, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NewsArrived:
+    """Records were admitted, or members became reachable: deferred intents may go on."""
+
+    members: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class AskAgain:
+    """Open a new t for an intent now: its permit expired unused, or an operator wants it."""
+
+    intent: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class IntentWithdrawn:
+    """An undecided intent is withdrawn. The sender of this event also informs the other members, by a revocation."""
+
+    intent: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class PermitNarrowed:
+    """Another coalition permits less of the same work. The votes of a permit support every narrower claim."""
+
+    intent: bytes
+    claims: tuple[Claim, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TimePassed:
+    pass
+
+
+Event: TypeAlias = (
+    IntentFiled
+    | EvidenceArrived
+    | VoteArrived
+    | VoterAbstained
+    | NewsArrived
+    | AskAgain
+    | IntentWithdrawn
+    | PermitNarrowed
+    | TimePassed
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StoreOwn:
+    """Commit these own records to the store before any effect that follows."""
+
+    records: tuple[SignedRecord, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SendAsk:
+    """Ask these members (the own one among them). `attached` are the execution records that the ask names."""
+
+    ask: SignedRecord
+    attached: tuple[SignedRecord, ...]
+    members: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StandingChanged:
+    intent: bytes
+    standing: Standing
+
+
+@dataclass(frozen=True, slots=True)
+class WakeAt:
+    """Send `TimePassed` at this time, in seconds."""
+
+    at: float
+
+
+Effect: TypeAlias = StoreOwn | SendAsk | StandingChanged | WakeAt
+
+
+class Requester:
+    """One organization's requester in one coalition.
+
+    Args:
+        author: the node's key.
+        started: when this process started, in whole seconds. Every t lies after it by more than the margin by which t
+            may lie ahead. So no ask contradicts an ask that was forgotten in a crash.
+        load: finds a finished intent of this node that is not in memory. Without `load` all intents stay in memory.
+    """
+
+    def __init__(
+        self,
+        author: Author,
+        holdings: Holdings,
+        started: int,
+        load: Callable[[bytes], TrackedIntent | None] | None = None,
+    ) -> None:
+        self._author = author
+        self._holdings = holdings
+        self._started = started
+        self._load = load
+        self._under_way: dict[bytes, TrackedIntent] = {}
+        self._finished: OrderedDict[bytes, TrackedIntent] = OrderedDict()
+        self._by_ask: dict[bytes, bytes] = {}
+        self._turn = 0
+
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._author = author
+
+    def notice_clock(self, now: int) -> None:
+        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        if now + ASK_PAST_S < self._started:
+            self._started = now
+
+    def peek(self, intent: bytes) -> TrackedIntent | None:
+        """The state of an intent if it is in memory. Intents that are under way are always in memory."""
+        return self._under_way.get(intent) or self._finished.get(intent)
+
+    def tracked(self, intent: bytes) -> TrackedIntent | None:
+        """The state of an intent of this node. If the intent is not in memory, it is loaded from the store."""
+        tracked = self.peek(intent)
+        if tracked is None and self._load is not None:
+            tracked = self._load(intent)
+        if tracked is not None:
+            self._remember(tracked)
+        return tracked
+
+    def under_way(self) -> tuple[TrackedIntent, ...]:
+        """The intents that news or time may change, in the order of their ids."""
+        return tuple(self._under_way[intent_id] for intent_id in sorted(self._under_way))
+
+    def tracked_intents(self) -> tuple[TrackedIntent, ...]:
+        """The intents in memory: all that are under way, and the finished ones that were used last."""
+        in_memory = {**self._finished, **self._under_way}
+        return tuple(in_memory[intent_id] for intent_id in sorted(in_memory))
+
+    def _remember(self, tracked: TrackedIntent) -> None:
+        intent = tracked.intent.id
+        if tracked.is_under_way():
+            self._finished.pop(intent, None)
+            self._under_way[intent] = tracked
+            return
+        self._under_way.pop(intent, None)
+        self._finished[intent] = tracked
+        self._finished.move_to_end(intent)
+        while len(self._finished) > OVER_KEPT_MAX and self._load is not None:
+            self._finished.popitem(last=False)
+
+    def handle(self, now: float, event: Event) -> tuple[Effect, ...]:
+        """Process one event. Apply the effects in their order: records are stored before they are sent or used."""
+        match event:
+            case IntentFiled():
+                return self._file_intent(now, event)
+            case EvidenceArrived():
+                return self._take_evidence(now, event)
+            case VoteArrived():
+                return self._count_vote(now, event)
+            case VoterAbstained():
+                return self._take_decline(now, event)
+            case NewsArrived():
+                return self._take_news(now, event.members)
+            case AskAgain():
+                return self._ask_again(now, event.intent)
+            case IntentWithdrawn():
+                return self._withdraw(event.intent)
+            case PermitNarrowed():
+                return self._narrow(event)
+            case TimePassed():
+                return self._tick(now)
+
+    def _file_intent(self, now: float, event: IntentFiled) -> tuple[Effect, ...]:
+        """Store a new intent, and send or schedule its first ask. For a known intent, only report its standing.
+
+        The ask waits up to `EVIDENCE_WAIT_S` for announced evidence or vouchers. A rejected record raises its error.
+        """
+        admission = self._holdings.admit((*event.offered, event.intent))
+        if admission.rejected:
+            _, error = admission.rejected[0]
+            raise error
+        intent = self._holdings.get(event.intent.id, Intent)
+        if intent is None:
+            raise LocalProtocolError("an intent created by this node failed verification")
+        known = self.tracked(intent.id)
+        if known is not None:
+            return (StandingChanged(intent.id, known.standing),)
+        verified_offers = (self._holdings.get(record.id) for record in event.offered)
+        offered = tuple(record for record in verified_offers if record is not None)
+        tracked = TrackedIntent(
+            intent=intent,
+            offered=offered,
+            after=event.after,
+            together=event.together,
+            asks=event.asks,
+            backoff=pause_after(event.asks),
+        )
+        self._remember(tracked)
+        admitted = (verified.record for verified in admission.admitted)
+        unparked = (record for record in admitted if record not in event.offered and record.id != intent.id)
+        stored = StoreOwn((*event.offered, *unparked, event.intent))
+        if event.asks:
+            # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
+            tracked.standing, tracked.ask_next = "held", now
+            return (stored, WakeAt(now))
+        if event.attests or event.collects:
+            tracked.collects = not event.attests
+            tracked.standing, tracked.ask_next = "held", now + EVIDENCE_WAIT_S
+            return (stored, WakeAt(tracked.ask_next))
+        return (stored, *self._ask(now, tracked))
+
+    def _take_evidence(self, now: float, event: EvidenceArrived) -> tuple[Effect, ...]:
+        """Replace an intent's evidence. Ask again if the event demands it, or a waiting intent's judgement changes."""
+        tracked = self.tracked(event.intent)
+        if tracked is None or tracked.standing in ENDED:
+            return ()
+        self._holdings.admit((event.attestation,))
+        evidence = self._holdings.get(event.attestation.id)
+        if evidence is None:
+            raise LocalProtocolError("evidence created by this node failed verification")
+        other_offers = (record for record in tracked.offered if record.header.kind != "attestation")
+        tracked.offered = (*other_offers, evidence)
+        if tracked.standing == "asking" and not event.asks:
+            # A set, even an empty one, marks news to look at when the open ask is over.
+            tracked.meanwhile = tracked.meanwhile or set()
+        stored = StoreOwn((event.attestation,))
+        must_ask = event.asks or (tracked.is_waiting() and self._judgement_changes(now, tracked))
+        return (stored, *self._ask(now, tracked)) if must_ask else (stored,)
+
+    def _ask(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
+        """Send all members an ask with a new t. Hold the intent instead while that t is too far ahead of the clock.
+
+        The intent expires if it is too old or has used up its asks.
+        """
+        if tracked.asks >= ASKS_PER_INTENT_MAX or tracked.is_old(now):
+            return self._expire(tracked)
+        last_t = max(tracked.ask.body.t if tracked.ask is not None else 0, tracked.after)
+        # No vote on a t before the epoch counts.
+        epoch_start = self._holdings.epoch.body.started
+        t = max(int(now), last_t + 1, self._started + START_MARGIN_S + 1, epoch_start)
+        if t > now + ASK_AHEAD_S - 1:
+            tracked.standing = "held"
+            tracked.ask_next = float(t - ASK_AHEAD_S + 1)
+            self._remember(tracked)
+            return (WakeAt(tracked.ask_next),)
+        relied = gather(tracked.intent, self._holdings, t, tracked.offered)
+        epoch = self._holdings.epoch
+        ask = self._sign(tracked, relied.ask(tracked.intent.id, epoch, t), t)
+        self._holdings.hold(ask)
+        tracked.attached = attached_to(tracked.intent, relied.all())
+        if tracked.ask is not None:
+            self._by_ask.pop(tracked.ask.id, None)
+        tracked.ask, tracked.considered = ask, self._ids_at_hand(tracked, relied)
+        tracked.votes, tracked.declined, tracked.resent = {}, {}, {}
+        tracked.meanwhile = None
+        tracked.asks += 1
+        tracked.asked_at, tracked.waits_until = now, now + votes_wait_s(tracked.attached)
+        tracked.ask_next = None
+        tracked.standing = "asking"
+        self._remember(tracked)
+        self._by_ask[ask.id] = tracked.intent.id
+        return (
+            StoreOwn((ask.record,)),
+            SendAsk(ask.record, tracked.attached, tuple(sorted(epoch.members))),
+            WakeAt(tracked.waits_until),
+        )
+
+    def _tracked_of_ask(self, ask: bytes) -> TrackedIntent | None:
+        intent = self._by_ask.get(ask)
+        return self._under_way.get(intent) if intent is not None else None
+
+    def _count_vote(self, now: float, event: VoteArrived) -> tuple[Effect, ...]:
+        """Count a member's first valid vote on an open ask. A vote that verifies but cannot count is an abstention.
+
+        The intent is then settled if the votes so far decide it, or all members have answered.
+        """
+        tracked = self._tracked_of_ask(event.ask)
+        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
+            return ()
+        if event.vote.header.kind != "vote":
+            # A record of another kind would be held but not stored, and then ignored when another peer sends it.
+            return ()
+        self._holdings.admit((event.vote,))
+        vote = self._holdings.get(event.vote.id, Vote)
+        if vote is None:
+            return ()
+        if countable((vote,), tracked.ask, tracked.intent, self._holdings.epoch):
+            tracked.votes.setdefault(vote.member, vote)
+        else:
+            tracked.declined.setdefault(vote.member, "vote_wrong")
+        return self._conclude(now, tracked)
+
+    def _take_decline(self, now: float, event: VoterAbstained) -> tuple[Effect, ...]:
+        """Send a declining member the records that it lacks. If none are left to send, the decline is its answer."""
+        tracked = self._tracked_of_ask(event.ask)
+        if tracked is None or tracked.standing != "asking" or tracked.ask is None:
+            return ()
+        sent = tracked.resent.setdefault(event.member, set())
+        unsent = (record_id for record_id in event.missing if record_id not in sent)
+        wanted, _ = lineage_of(unsent, self._holdings.get)
+        if not wanted:
+            tracked.declined[event.member] = event.code
+            return self._conclude(now, tracked)
+        # Send the same ask, with the same t, together with the records that the voter lacks.
+        first_attached = () if sent else tracked.attached
+        lacked = records_within(
+            FRAME_BYTES_MAX // 2, (wanted[record_id].record for record_id in sorted(wanted))
+        )
+        sent.update(record.id for record in lacked)
+        attached = tuple({record.id: record for record in (*first_attached, *lacked)}.values())
+        resend = SendAsk(tracked.ask.record, attached, (event.member,))
+        # The wait for votes starts again, within the time in which members vote on this t: the voter may lack more
+        # records than it can name or one frame can hold.
+        until = min(now + votes_wait_s(attached), tracked.asked_at + ASK_PAST_S - ASK_AHEAD_S)
+        tracked.waits_until = max(tracked.waits_until, until)
+        return (resend, WakeAt(tracked.waits_until))
+
+    def _conclude(self, now: float, tracked: TrackedIntent, *, waited: bool = False) -> tuple[Effect, ...]:
+        """Settle an intent when no better result is possible, all members have answered, or the wait is over.
+
+        A quorum's refusal is final at once. Without a quorum for a permit or refusal, the intent is left waiting.
+        If its outputs must be made `together`, a partial permit counts only if its votes refuse an omitted output.
+
+        Args:
+            waited: whether the wait is over. Only `TimePassed` says so: this node may have judged for longer than the
+                wait, and the answers that arrived meanwhile come before that event.
+        """
+        if tracked.ask is None:
+            return ()
+        epoch = self._holdings.epoch
+        votes = tuple(tracked.votes.values())
+        answered = set(tracked.votes) | set(tracked.declined)
+        is_final = waited or answered >= set(epoch.members)
+        if len(votes) < epoch.quorum and not is_final:
+            return ()
+        discounted = self._holdings.discounted(epoch.id)
+        result = tally(votes, tracked.ask, tracked.intent, epoch, discounted)
+        if isinstance(result, PermittedByQuorum) and tracked.together:
+            result = left_to_wait_for(result, votes, tracked.ask, tracked.intent, epoch, discounted) or result
+        if isinstance(result, PermittedByQuorum):
+            silent = frozenset(epoch.members) - answered
+            return self._permit_or_wait(now, tracked, result, silent, discounted, is_final=is_final)
+        if isinstance(result, RefusedByQuorum):
+            return self._refuse(tracked, result)
+        if not is_final:
+            return ()
+        return self._defer(now, tracked, result, epoch.quorum)
+
+    def _permit_or_wait(
+        self,
+        now: float,
+        tracked: TrackedIntent,
+        permitted: PermittedByQuorum,
+        silent: frozenset[str],
+        discounted: frozenset[str],
+        *,
+        is_final: bool,
+    ) -> tuple[Effect, ...]:
+        """Sign the permit, or wait briefly if a silent member could replace a contradicted vote or widen the claims.
+
+        A contradicted vote may be a lie: it differs from a group that must include an honest member. After the wait or
+        all answers (`is_final`), only such a vote delays the permit, while silent members get `BETTER_VOTES_S` to vote.
+        """
+        ask, epoch, votes = tracked.last_ask(), self._holdings.epoch, tuple(tracked.votes.values())
+        suspects = contradicted(votes, epoch)
+        has_suspect_vote = any(vote.member in suspects for vote in permitted.votes)
+        if has_suspect_vote:
+            # A false vote does no harm to a claim. But no bundle with it can be judged again.
+            honest = tally(votes, ask, tracked.intent, epoch, discounted | suspects)
+            if isinstance(honest, PermittedByQuorum) and honest.claims == permitted.claims:
+                permitted = honest
+            elif not is_final:
+                return ()
+            elif silent and now < tracked.asked_at + BETTER_VOTES_S:
+                tracked.waits_until = now + votes_wait_s(tracked.attached)
+                resend = SendAsk(ask.record, tracked.attached, tuple(sorted(silent)))
+                return (resend, WakeAt(tracked.waits_until))
+        if not is_final and could_be_more(permitted, votes, ask, tracked.intent, epoch, silent, discounted):
+            return ()
+        return self._permit(tracked, permitted)
+
+    def _permit(self, tracked: TrackedIntent, permitted: PermittedByQuorum) -> tuple[Effect, ...]:
+        ask = tracked.last_ask()
+        epoch = self._holdings.epoch
+        body = Permit(
+            salt=NO_SALT,
+            intent=tracked.intent.id,
+            ask=ask.id,
+            t=ask.body.t,
+            scope=epoch.coalition,
+            epoch=epoch.id,
+            claims=permitted.claims,
+            votes=tuple(sorted(vote.id for vote in permitted.votes)),
+            expires=permitted.expires,
+        )
+        tracked.permit = self._sign(tracked, body, body.t)
+        self._holdings.hold(tracked.permit)
+        judgements = (judgement for vote in permitted.votes for judgement in vote.body.judgements)
+        causes = (cause for judgement in judgements for cause in judgement.outcome.causes)
+        tracked.causes = union(tuple(causes))
+        tracked.needs = ()
+        stored = (*tracked.signed_votes(), tracked.permit.record)
+        return (StoreOwn(stored), *self._settle(tracked, "permitted"))
+
+    def _narrow(self, event: PermitNarrowed) -> tuple[Effect, ...]:
+        """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
+        tracked = self.tracked(event.intent)
+        if tracked is None or tracked.permit is None:
+            return ()
+        body = msgspec.structs.replace(tracked.permit.body, salt=NO_SALT, claims=event.claims)
+        tracked.permit = self._sign(tracked, body, tracked.permit.header.at + 1)
+        self._holdings.hold(tracked.permit)
+        return (StoreOwn((tracked.permit.record,)),)
+
+    def _refuse(self, tracked: TrackedIntent, refused: RefusedByQuorum) -> tuple[Effect, ...]:
+        ask = tracked.last_ask()
+        epoch = self._holdings.epoch
+        body = Refusal(
+            salt=NO_SALT,
+            intent=tracked.intent.id,
+            ask=ask.id,
+            t=ask.body.t,
+            scope=epoch.coalition,
+            epoch=epoch.id,
+            votes=tuple(sorted(vote.id for vote in refused.votes)),
+        )
+        tracked.refusal = self._sign(tracked, body, body.t)
+        self._holdings.hold(tracked.refusal)
+        tracked.causes, tracked.needs = refused.causes, ()
+        stored = (*tracked.signed_votes(), tracked.refusal.record)
+        return (StoreOwn(stored), *self._settle(tracked, "refused"))
+
+    def _sign(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
+        """Sign a record about an intent. It is not held yet."""
+        intent, directory = tracked.intent, self._holdings.directory
+        return self._author.write_verified(
+            directory, body, at, subject=(intent.id,), realm=intent.header.realm
+        )
+
+    def _defer(
+        self, now: float, tracked: TrackedIntent, undecided: Undecided, quorum: int
+    ) -> tuple[Effect, ...]:
+        """Let an intent wait: `held` if fewer than a quorum voted, else `deferred`. After its last ask it expires.
+
+        If a vote is missing or the own vote refuses, it is asked for again after a pause that doubles. Up to
+        `HURRIES_MAX` pauses are short, for a member that is starting, in another or a changing epoch, or was sent
+        missing records.
+        """
+        tracked.causes, tracked.needs = undecided.causes, undecided.needs
+        if tracked.asks >= ASKS_PER_INTENT_MAX:
+            # That was the last ask. Its causes and needs can still be shown.
+            return self._expire(tracked)
+        standing: Standing = "held" if len(undecided.votes) < quorum else "deferred"
+        lacks_votes = len(tracked.votes) < len(self._holdings.epoch.members)
+        # This ends the intent even if all members have voted and no news ever arrives.
+        timers = [WakeAt(float(tracked.intent.header.at + ASK_AGE_S_MAX + 1))]
+        if lacks_votes or self._own_vote_refuses(tracked):
+            # A member did not answer, or does not know yet why this organization refuses. So the node asks again by
+            # itself. If all members answered, only news can change the result.
+            is_briefly_away = not _BRIEF_DECLINES.isdisjoint(tracked.declined.values())
+            may_vote_soon = is_briefly_away or tracked.lacks_lineage()
+            if may_vote_soon and tracked.hurries < HURRIES_MAX:
+                # The member is starting, chooses or learns the next epoch, or has received a part of the lineage. It
+                # votes on an ask that is sent a few seconds later.
+                tracked.hurries += 1
+                tracked.ask_next = now + START_MARGIN_S + 1
+            else:
+                tracked.ask_next = now + tracked.backoff
+                tracked.backoff = min(tracked.backoff * 2, ASK_BACKOFF_S_MAX)
+            timers.append(WakeAt(tracked.ask_next))
+        settled = (*self._settle(tracked, standing), *timers)
+        # News is reported only once. So the news that arrived during the wait is used now.
+        if tracked.meanwhile:
+            tracked.meanwhile = tracked.meanwhile - tracked.declined.keys()
+        return (*settled, *self._apply_news_to_batch(now))
+
+    def _own_vote_refuses(self, tracked: TrackedIntent) -> bool:
+        own_vote = tracked.votes.get(self._author.member)
+        return own_vote is not None and any(
+            judgement.outcome.mode == Mode.REFUSE for judgement in own_vote.body.judgements
+        )
+
+    def _settle(self, tracked: TrackedIntent, standing: Standing) -> tuple[Effect, ...]:
+        tracked.standing = standing
+        self._remember(tracked)
+        if tracked.ask is not None:
+            # Votes that arrive later are ignored.
+            self._by_ask.pop(tracked.ask.id, None)
+        return (StandingChanged(tracked.intent.id, standing),)
+
+    def _expire(self, tracked: TrackedIntent) -> tuple[Effect, ...]:
+        """End an intent without a decision. The last votes are stored, so people can see what was missing."""
+        tracked.ask_next = None
+        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "expired"))
+
+    def _take_news(self, now: float, members: Iterable[str]) -> tuple[Effect, ...]:
+        """Apply news to waiting intents, and to intents with an open ask when that ask is over."""
+        reachable, news = set(members), self._holdings.take_news()
+        tracked_intents, epoch = self.under_way(), self._holdings.epoch.id
+        self._turn += 1
+        for number, tracked in enumerate(tracked_intents):
+            # One intent in turn is looked at in any case: time changes what counts, too.
+            in_turn = number == self._turn % len(tracked_intents)
+            is_asking = tracked.standing == "asking"
+            if is_asking or reachable or in_turn or news.concerns(tracked) or tracked.is_outdated(epoch):
+                tracked.meanwhile = reachable | (tracked.meanwhile or set())
+        return self._apply_news_to_batch(now)
+
+    def _apply_news_to_batch(self, now: float) -> tuple[Effect, ...]:
+        """Apply news to one batch of the waiting intents that it concerns. The others follow in the next event."""
+        concerned = [
+            tracked for tracked in self.under_way() if tracked.is_waiting() and tracked.meanwhile is not None
+        ]
+        batch = next_batch(concerned)
+        effects: list[Effect] = [WakeAt(now)] if len(batch) < len(concerned) else []
+        for tracked in batch:
+            reachable, tracked.meanwhile = tracked.meanwhile, None
+            if not tracked.asks:
+                # Its first ask is due already, or waits for a device.
+                continue
+            effects.extend(self._hear(now, tracked, reachable or set()))
+        return tuple(effects)
+
+    def _hear(self, now: float, tracked: TrackedIntent, reachable: set[str]) -> tuple[Effect, ...]:
+        returned = self._count_returns(tracked, reachable)
+        if returned or tracked.is_outdated(self._holdings.epoch.id) or self._judgement_changes(now, tracked):
+            return self._ask_soon(now, tracked)
+        return ()
+
+    def _count_returns(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
+        """Count a return for each member that did not vote and is reachable again. Returns whether any was counted."""
+        silent = (set(self._holdings.epoch.members) - set(tracked.votes)) & reachable
+        counted = {member for member in silent if tracked.returns.get(member, 0) < RETURNS_MAX}
+        for member in counted:
+            tracked.returns[member] = tracked.returns.get(member, 0) + 1
+        return bool(counted)
+
+    def _judgement_changes(self, now: float, tracked: TrackedIntent) -> bool:
+        """Whether new records change this organization's own judgement. They count as a change if it cannot compare.
+
+        Other members judge by the same function of the same records. Records that change nothing cause no ask, because
+        the number of asks is limited. The new records are noted as considered, so they are news only once.
+        Only mode, extent, obligations, needs and `live` are compared; other causes or weights alone are no change.
+        """
+        relied = gather(tracked.intent, self._holdings, int(now), tracked.offered)
+        at_hand = self._ids_at_hand(tracked, relied)
+        # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
+        absent = self._holdings.get_all(tracked.considered - at_hand, Observation)
+        withdrawn = {record.id for record in absent if is_statement(record, 0)}
+        if at_hand <= tracked.considered and not withdrawn:
+            return False
+        tracked.considered = (tracked.considered | at_hand) - withdrawn
+        own_vote = tracked.votes.get(self._author.member)
+        governance = self._holdings.governance()
+        if own_vote is None or governance is None:
+            return True
+        ask = self._sign(tracked, relied.ask(tracked.intent.id, self._holdings.epoch, int(now)), int(now))
+        judgement = judge(build_case(governance, self._holdings, tracked.intent, ask, relied.all()))
+        if isinstance(judgement, Fault):
+            return True
+        return decisive(judgement.classes) != decisive(own_vote.body.judgements)
+
+    def _ids_at_hand(self, tracked: TrackedIntent, gathered: RecordsForAsk) -> frozenset[bytes]:
+        """The ids of the records that an ask can rely on, and of the adverse records against them.
+
+        Adverse records are included, because people must not be asked to approve an intent that is refused.
+        This also updates `tracked.awaited`.
+        """
+        relied = gathered.all()
+        adverse, links = adverse_to({tracked.intent.id, *relied}, self._holdings)
+        tracked.awaited = gathered.awaited | links.keys()
+        return frozenset({*relied, *adverse})
+
+    def _ask_soon(self, now: float, tracked: TrackedIntent) -> tuple[Effect, ...]:
+        earliest = tracked.asked_at + NEWS_GAP_S
+        if now >= earliest:
+            return self._ask(now, tracked)
+        tracked.ask_next = earliest if tracked.ask_next is None else min(tracked.ask_next, earliest)
+        self._remember(tracked)
+        return (WakeAt(tracked.ask_next),)
+
+    def _ask_again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
+        tracked = self.tracked(intent)
+        if tracked is None or tracked.standing in ("asking", *ENDED):
+            return ()
+        # A permit that has lapsed must not be the answer meanwhile.
+        return self._ask(now, tracked) if tracked.standing == "permitted" else self._ask_soon(now, tracked)
+
+    def _withdraw(self, intent: bytes) -> tuple[Effect, ...]:
+        """Stop asking for an intent, and ignore votes that arrive later. A decided intent stays decided."""
+        tracked = self._under_way.get(intent)
+        if tracked is None or tracked.standing not in UNDECIDED:
+            return ()
+        tracked.ask_next = None
+        tracked.needs = ()
+        return (StoreOwn(tracked.signed_votes()), *self._settle(tracked, "withdrawn"))
+
+    def _tick(self, now: float) -> tuple[Effect, ...]:
+        """Conclude the asks whose wait is over, expire old intents, and send one batch of the asks that are due."""
+        effects = list(self._apply_news_to_batch(now))
+        due: list[TrackedIntent] = []
+        for tracked in self.under_way():
+            if tracked.standing == "asking" and now >= tracked.waits_until:
+                effects.extend(self._conclude(now, tracked, waited=True))
+            elif tracked.is_waiting() and tracked.is_old(now):
+                effects.extend(self._expire(tracked))
+            elif tracked.ask_next is not None and now >= tracked.ask_next and tracked.standing != "asking":
+                due.append(tracked)
+        batch = next_batch(due)
+        for tracked in batch:
+            effects.extend(self._ask(now, tracked))
+        return (*effects, WakeAt(now)) if len(batch) < len(due) else tuple(effects)

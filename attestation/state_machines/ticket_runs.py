@@ -1,0 +1,70 @@
+"""An index of the runs under each launch ticket, taken from the intents that are held.
+
+A ticket that names no run is valid for one run. The index keeps the first two runs under each ticket, with one intent
+for each. That is enough to tell for any run whether there was another one.
+
+Spec: docs/spec/credentials.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.decision_inputs.launch_tickets import TicketOfMember, ticket_named
+from comity.protocol.serialization.body_decoding import decoded
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord, is_a
+
+RUNS_PER_TICKET_MAX: Final = 2
+TICKETS_HELD_MAX: Final = 16_384
+"""Tickets in memory. Tickets expire, and the store still has those that are forgotten here."""
+
+
+class Launches:
+    """`load` finds the stored intents under a ticket, one for each of the first `RUNS_PER_TICKET_MAX` runs."""
+
+    def __init__(self, load: Callable[[TicketOfMember], Iterable[SignedRecord]] | None = None) -> None:
+        self._load = load
+        self._runs: OrderedDict[TicketOfMember, dict[str, bytes]] = OrderedDict()
+
+    def add(self, record: AnyRecord) -> TicketOfMember | None:
+        """Add an intent. Returns its ticket if it is the first intent of one of the runs that are kept."""
+        ticket = ticket_named(record)
+        if ticket is None or not is_a(record, Intent):
+            return None
+        key = (record.member, ticket)
+        runs = self._runs_under(key)
+        run = record.body.run.run
+        if run in runs:
+            return key if runs[run] == record.id else None
+        if len(runs) == RUNS_PER_TICKET_MAX:
+            return None
+        runs[run] = record.id
+        return key
+
+    def others(self, record: AnyRecord) -> tuple[bytes, ...]:
+        """Ids of intents under the same ticket for other runs."""
+        ticket = ticket_named(record)
+        if ticket is None or not is_a(record, Intent):
+            return ()
+        runs = self._runs_under((record.member, ticket))
+        return tuple(sorted(known for run, known in runs.items() if run != record.body.run.run))
+
+    def first_run(self, member: str, ticket: bytes) -> str | None:
+        """The first run that was found under a ticket; None if there was no run."""
+        return next(iter(self._runs_under((member, ticket))), None)
+
+    def _runs_under(self, key: TicketOfMember) -> dict[str, bytes]:
+        runs = self._runs.get(key)
+        if runs is None:
+            runs = self._runs[key] = {}
+            if self._load is not None:
+                for stored in self._load(key):
+                    if (intent := decoded(stored, Intent)) is not None:
+                        runs.setdefault(intent.body.run.run, stored.id)
+            while len(self._runs) > TICKETS_HELD_MAX and self._load is not None:
+                self._runs.popitem(last=False)
+        return runs

@@ -1,0 +1,193 @@
+"""Keeps the requester's state of one intent in memory, and says which new records concern a waiting intent.
+
+Spec: docs/spec/decision.md section 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from comity.attestation.evaluation.tally import VoteRecord
+from comity.protocol.bodies.execution import (
+    Ask,
+    Attestation,
+    ClassJudgement,
+    Intent,
+    Permit,
+    Refusal,
+    Transition,
+)
+from comity.protocol.bodies.governance import Endorsement, OwnerPolicy, ReferenceValues
+from comity.protocol.bodies.outcome import Cause, Need
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.limits import (
+    ASK_AGE_S_MAX,
+    ASK_BACKOFF_S_MAX,
+    ASK_BACKOFF_S_MIN,
+    ASK_PAST_S,
+    ASKS_PER_INTENT_MAX,
+)
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, is_a
+
+Standing: TypeAlias = Literal["asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"]
+"""The standing of an intent. `held` means that fewer members than a quorum answered.
+
+It is a local state, and the node goes on by itself under the same intent."""
+WAITING: Final[frozenset[Standing]] = frozenset({"deferred", "held"})
+"""The standings of intents that wait for news, or for the time of their next ask."""
+UNDECIDED: Final[frozenset[Standing]] = frozenset({"asking", *WAITING})
+"""The standings of intents that may still be decided."""
+ENDED: Final[frozenset[Standing]] = frozenset({"refused", "expired", "withdrawn"})
+"""The standings that never change again. A permitted intent is not among them: it may be asked for again."""
+
+TOGETHER_MIN: Final = 3
+EVENTS_MAX: Final = 200
+"""Events in which all waiting intents are looked at."""
+KEYS_MAX: Final = 16_384
+"""Keys that `News` remembers, about 2 MB. If there are more, the news may concern every intent."""
+
+
+@dataclass(slots=True)
+class TrackedIntent:
+    """One intent on its way to a decision.
+
+    Attributes:
+        considered: the records that were relied on, and the adverse records against them, by id.
+        awaited: what else new records may speak of that concerns the intent, as in `RecordsForAsk`.
+        together: whether the classes have to be made together. If so, a permit is not used while some classes wait.
+        collects: whether the first ask waits for vouchers, and for nothing else.
+        waits_until: the end of the wait for votes. It is later if more of the lineage is sent.
+        resent: by member, the ids of records that it lacked and that were sent with the same ask.
+        meanwhile: the members that became reachable since the last ask; None if no news arrived.
+    """
+
+    intent: VerifiedRecord[Intent]
+    offered: tuple[AnyRecord, ...]
+    after: int = 0
+    together: bool = False
+    collects: bool = False
+    standing: Standing = "asking"
+    ask: VerifiedRecord[Ask] | None = None
+    attached: tuple[SignedRecord, ...] = ()
+    considered: frozenset[bytes] = frozenset()
+    awaited: frozenset[bytes | str] = frozenset()
+    votes: dict[str, VoteRecord] = field(default_factory=dict[str, VoteRecord])
+    declined: dict[str, str] = field(default_factory=dict[str, str])
+    asks: int = 0
+    asked_at: float = 0.0
+    waits_until: float = 0.0
+    ask_next: float | None = None
+    backoff: float = ASK_BACKOFF_S_MIN
+    hurries: int = 0
+    returns: dict[str, int] = field(default_factory=dict[str, int])
+    meanwhile: set[str] | None = None
+    permit: VerifiedRecord[Permit] | None = None
+    refusal: VerifiedRecord[Refusal] | None = None
+    causes: tuple[Cause, ...] = ()
+    needs: tuple[Need, ...] = ()
+    resent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
+
+    def is_under_way(self) -> bool:
+        """Whether news or time may change the standing. A permitted intent may have another ask scheduled."""
+        return self.standing in UNDECIDED or self.ask_next is not None
+
+    def is_waiting(self) -> bool:
+        return self.standing in WAITING
+
+    @property
+    def standing_permit(self) -> VerifiedRecord[Permit] | None:
+        """The permit, unless the intent is asked for again or has ended. It may have expired."""
+        return self.permit if self.standing == "permitted" else None
+
+    def evidence(self) -> VerifiedRecord[Attestation] | None:
+        """The evidence that the next ask names."""
+        return next((record for record in self.offered if is_a(record, Attestation)), None)
+
+    def is_old(self, now: float) -> bool:
+        return now - self.intent.header.at > ASK_AGE_S_MAX
+
+    def is_from_future(self, now: float) -> bool:
+        """Whether a clock that was ahead has dated it or its last ask. No later ask could have an earlier time."""
+        last_t = self.ask.body.t if self.ask is not None else 0
+        return max(self.intent.header.at, last_t, self.after) > now + ASK_PAST_S
+
+    def is_outdated(self, epoch: bytes) -> bool:
+        """Whether the last ask was under an epoch before this one. Its needs may no longer apply."""
+        return self.ask is not None and all(scope.epoch != epoch for scope in self.ask.body.epochs)
+
+    def signed_votes(self) -> tuple[SignedRecord, ...]:
+        """The votes on the last ask, including votes that no decision rests on: people are shown them all."""
+        return tuple(vote.record for vote in self.votes.values())
+
+    def lacks_lineage(self) -> bool:
+        """Whether a member was sent records that it lacked, and has not voted yet."""
+        return any(sent and member not in self.votes for member, sent in self.resent.items())
+
+    def last_ask(self) -> VerifiedRecord[Ask]:
+        """The ask that settles the intent. Raises `LocalProtocolError` if there was no ask."""
+        if self.ask is None:
+            raise LocalProtocolError(
+                "cannot settle an intent that has no vote request; the members must first be asked to vote"
+                " on it"
+            )
+        return self.ask
+
+
+class News:
+    """The ids of records that arrived since the last look at the waiting intents, and the things that they speak of.
+
+    Hundreds of intents may wait, and gathering the records for one of them takes longer than admitting a record. So the
+    requester gathers again only for the intents that news may concern.
+
+    A record may concern an intent in three ways: the intent lacked it, it is about a record that the intent relies on,
+    or it speaks of owners, code or assets.
+    """
+
+    def __init__(self) -> None:
+        self._keys: set[bytes | str] = set()
+        self._patterns: set[str] = set()
+
+    def add(self, record: AnyRecord) -> None:
+        if len(self._keys) > KEYS_MAX:
+            return
+        self._keys.add(record.id)
+        self._keys.update(record.header.subject)
+        body = record.body
+        if isinstance(body, OwnerPolicy):
+            self._keys.add(record.member)
+        elif isinstance(body, ReferenceValues):
+            self._keys.update((*body.code, body.type or ""))
+        elif isinstance(body, Endorsement):
+            self._keys.add(body.type)
+        elif isinstance(body, Transition):
+            self._patterns.add(body.asset)
+
+    def concerns(self, tracked: TrackedIntent) -> bool:
+        """Whether the records may change what an ask for this intent relies on, or what counts against it."""
+        if len(self._keys) > KEYS_MAX:
+            return True
+        if not self._keys.isdisjoint(tracked.considered) or not self._keys.isdisjoint(tracked.awaited):
+            return True
+        groups = tracked.intent.body.classes
+        return any(pattern_matches(pattern, group.asset) for pattern in self._patterns for group in groups)
+
+
+def pause_after(asks: int) -> float:
+    """The pause after the next ask that is not answered, if this number of asks came before it."""
+    return min(ASK_BACKOFF_S_MIN * 2.0 ** min(asks, ASKS_PER_INTENT_MAX), ASK_BACKOFF_S_MAX)
+
+
+def next_batch(waiting: list[TrackedIntent]) -> list[TrackedIntent]:
+    """The intents that are looked at, or asked for, in one event. Each takes over a millisecond, and votes wait."""
+    return waiting[: max(TOGETHER_MIN, len(waiting) // EVENTS_MAX)]
+
+
+def decisive(judgements: Iterable[ClassJudgement]) -> tuple[tuple[object, ...], ...]:
+    """The parts of judgements that can change a decision. Notes and weights alone change nothing."""
+    return tuple(
+        (j.outcome.mode, j.outcome.extent, j.outcome.obligations, j.outcome.needs, j.live) for j in judgements
+    )

@@ -1,0 +1,319 @@
+"""Answers an ask with this organization's vote, or abstains: wrong clock, other epoch, missing records, starting.
+
+A machine without IO: `handle(now, event) -> effects`. It keeps no timers and no deferred intents (law: only the
+requester opens a new t). A vote is an effect to store before the effect to send it; asked again about the
+same intent and t it answers with the same bytes.
+
+Laws:
+1. At most one vote for one (intent, t), ever, by this key (docs/spec/decision.md section 4).
+2. No vote on a t that lies outside of the window around the own clock, or before the own start plus a margin. So no
+   vote contradicts a vote that was forgotten in a crash. After a start the node first goes through the records that
+   others hold, so that its first vote takes into account the records that it missed.
+3. No vote on an ask that cannot be read, or cannot be judged without a fault. An abstention supports nothing.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+from typing import TypeAlias
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.evaluation.evaluation_context import Case, Fault, Judgement
+from comity.attestation.evaluation.evaluator import judge
+from comity.attestation.state_machines.evaluation_context import build_case
+from comity.attestation.state_machines.record_set import Holdings
+from comity.protocol.bodies.execution import Ask, ClassJudgement, Intent, Vote
+from comity.protocol.bodies.outcome import Cause, Mode, Outcome, full_extent
+from comity.protocol.decision_inputs.editions import BOUNDS
+from comity.protocol.decision_inputs.record_dependencies import credentials_of, relied_on
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKED_IDS_MAX, START_MARGIN_S
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.verified import VerifiedRecord, is_a
+
+
+@dataclass(frozen=True, slots=True)
+class AskArrived:
+    """An ask arrives, over any transport. `attached` are the records in the same frame, `source` is the sender."""
+
+    ask: SignedRecord
+    attached: tuple[SignedRecord, ...] = ()
+    source: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreRecords:
+    """Store these records before any effect that follows in the list."""
+
+    records: tuple[SignedRecord, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StoreVote:
+    """Keep this vote before it is sent."""
+
+    intent: bytes
+    t: int
+    vote: SignedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class SendVote:
+    ask: bytes
+    vote: SignedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Decline:
+    """Answer the ask without a vote: this voter abstains, and says why.
+
+    `missing` are records that the ask names and that are not here: the requester may send them with the same ask.
+    """
+
+    ask: bytes
+    code: str
+    detail: str = ""
+    missing: tuple[bytes, ...] = ()
+
+
+Effect: TypeAlias = StoreRecords | StoreVote | SendVote | Decline
+
+
+class Voter:
+    """One organization's voter in one coalition.
+
+    Args:
+        author: the node's key.
+        holdings: what this member holds; asks add to it.
+        started: when this process started, in whole seconds.
+        catches_up: whether the voter first goes through the records that others hold (`caught_up_with`). It then knows
+            the records that were written while it was away.
+    """
+
+    def __init__(self, author: Author, holdings: Holdings, started: int, *, catches_up: bool = False) -> None:
+        self._author = author
+        self._holdings = holdings
+        self._started = started
+        self._members_read: set[str] | None = set() if catches_up else None
+        self._votes: OrderedDict[tuple[bytes, int], tuple[bytes, SignedRecord]] = OrderedDict()
+
+    def sign_as(self, author: Author) -> None:
+        """Go on with the same key, under a new certificate."""
+        self._author = author
+
+    def notice_clock(self, now: int) -> None:
+        """If the clock was set back to before the start of this process, go on as after a start at this time."""
+        if now + ASK_PAST_S < self._started:
+            self._started = now
+
+    def caught_up_with(self, member: str) -> None:
+        """Note that this process has gone through all governance records of a member."""
+        if self._members_read is not None:
+            self._members_read.add(member)
+
+    def fell_behind(self, member: str) -> None:
+        """Note that this process has to go through the governance records of a member again."""
+        if self._members_read is not None:
+            self._members_read.discard(member)
+
+    def has_read(self, members: AbstractSet[str]) -> bool:
+        """Whether this process has gone through the governance records of all these members."""
+        return self._members_read is not None and members <= self._members_read
+
+    def votes(self, now: int) -> bool:
+        """Whether the voter votes on an ask that is made now."""
+        return now > self._started + START_MARGIN_S and not self._members_to_read()
+
+    def _members_to_read(self) -> int:
+        """How many more members' records the voter must read before it votes. It needs a quorum, counting itself."""
+        if self._members_read is None or self._author.member not in self._holdings.epoch.members:
+            return 0
+        epoch = self._holdings.epoch
+        others = set(epoch.members) - {self._author.member}
+        needed = min(epoch.quorum - 1, len(others))
+        return max(needed - len(others & self._members_read), 0)
+
+    def handle(self, now: int, event: AskArrived) -> tuple[Effect, ...]:
+        """Admit an ask and its attached records, and answer with a vote or a decline. Apply the effects in order.
+
+        A forbidden step gets a vote that refuses. A decline is an abstention, for example if records are missing or
+        the ask's time is too far from `now`, this node's clock in seconds. Admitted records are stored either way.
+        """
+        ask_id = event.ask.id
+        admission = self._holdings.admit((*event.attached, event.ask), event.source)
+        new_records = tuple(verified.record for verified in admission.admitted)
+        effects: list[Effect] = [StoreRecords(new_records)] if new_records else []
+        ask = self._holdings.peek(ask_id)
+        if not is_a(ask, Ask):
+            authorities = map(self._holdings.directory.wants, admission.parked)
+            missing = tuple(authority for authority in authorities if authority is not None)
+            code = "records_missing" if missing else "ask_unreadable"
+            return (*effects, Decline(ask_id, code, missing=missing))
+        return (*effects, *self._answer(now, ask))
+
+    def _answer(self, now: int, ask: VerifiedRecord[Ask]) -> tuple[Effect, ...]:
+        """Vote at most once per intent and time t. A repeated ask gets the same vote, and a different ask a decline.
+
+        The node also declines a t far from its clock, another member's ask for an intent, and an ask that it cannot
+        judge. It declines just after its start, too: it may have forgotten a vote, or missed a revocation.
+        """
+        body = ask.body
+        is_timely = now - ASK_PAST_S <= body.t <= now + ASK_AHEAD_S
+        if not is_timely:
+            return (
+                Decline(
+                    ask.id, "clock", f"the request time differs from this node's clock by {body.t - now} s"
+                ),
+            )
+        self._forget_old_votes(now)
+        earlier = self._votes.get((body.intent, body.t))
+        if earlier is not None:
+            answered_ask, vote = earlier
+            if answered_ask != ask.id:
+                return (
+                    Decline(
+                        ask.id,
+                        "asked_twice",
+                        "this node already voted on a different request with the same intent and time",
+                    ),
+                )
+            # The vote is stored again. If the store has another vote from an earlier process, this one is not sent.
+            return (StoreVote(body.intent, body.t, vote), SendVote(ask.id, vote))
+        ready = self._started + START_MARGIN_S
+        if body.t <= ready:
+            return (
+                Decline(
+                    ask.id,
+                    "starting",
+                    f"this node just started and only votes on requests timestamped after {ready}",
+                ),
+            )
+        behind = self._members_to_read()
+        if behind:
+            return (
+                Decline(
+                    ask.id, "starting", f"this node has not finished syncing records from {behind} members"
+                ),
+            )
+        case = self._case_or_decline(ask)
+        if isinstance(case, Decline):
+            return (case,)
+        if ask.member != case.intent.member:
+            # This is checked first, because a vote would use up this t for the organization that owns the intent.
+            return (
+                Decline(
+                    ask.id,
+                    "ask_foreign",
+                    "only the organization that created an intent can request votes on it",
+                ),
+            )
+        judgement = judge(case)
+        if isinstance(judgement, Fault):
+            return (Decline(ask.id, judgement.code, judgement.detail),)
+        return self._sign_vote(case, judgement)
+
+    def _forget_old_votes(self, now: int) -> None:
+        """Drop the oldest votes while their t is before the clock's window. Nobody can ask for them again."""
+        while self._votes:
+            _, t = next(iter(self._votes))
+            if t >= now - ASK_PAST_S:
+                return
+            self._votes.popitem(last=False)
+
+    def _case_or_decline(self, ask: VerifiedRecord[Ask]) -> Case | Decline:
+        """The case: all records that the ask names, and the adverse records that are held against them.
+
+        The voter declines if a record is missing or unreadable, the ask is of another epoch, or the epoch is changing.
+        """
+        governance = self._holdings.governance()
+        if governance is None:
+            return Decline(
+                ask.id,
+                "governance_missing",
+                "this node has not received the epoch's taxonomy or policies yet",
+            )
+        epoch = governance.epoch
+        if (epoch.coalition, epoch.id) not in ((named.scope, named.epoch) for named in ask.body.epochs):
+            return Decline(ask.id, "epoch_other", f"this node is on epoch {epoch.number}")
+        has_committed_next_epoch = self._holdings.ballots.stated_by(self._author.member).lock is not None
+        if has_committed_next_epoch:
+            # A quorum may have chosen the next epoch, so no permit may come about under this one any more.
+            return Decline(
+                ask.id,
+                "epoch_changing",
+                f"this node has already committed to the successor of epoch {epoch.number}",
+            )
+        if ask.body.t < epoch.body.started:
+            return Decline(ask.id, "epoch_other", f"epoch {epoch.number} starts after the request time")
+        intent = self._holdings.get(ask.body.intent)
+        relied, lacking = relied_on(ask.body, intent, self._holdings.get)
+        # The credentials behind the inputs are needed, too: if one was revoked, policies see `input_marked`.
+        credentials = credentials_of(relied.values())
+        missing_credentials = (
+            record_id for record_id in credentials if self._holdings.get(record_id) is None
+        )
+        missing_intent = () if intent is not None else (ask.body.intent,)
+        missing = tuple(dict.fromkeys((*missing_intent, *lacking, *missing_credentials)))
+        if intent is None or missing:
+            # With `lineage`, the ask also relies on its inputs' records without listing them, so more may be missing.
+            ids_max = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
+            return Decline(
+                ask.id, "records_missing", f"{len(missing)} records are missing", missing[:ids_max]
+            )
+        if not is_a(intent, Intent):
+            return Decline(ask.id, "ask_unreadable", "the request refers to a record that is not an intent")
+        relied.pop(intent.id, None)
+        return build_case(governance, self._holdings, intent, ask, relied)
+
+    def _sign_vote(self, case: Case, judgement: Judgement) -> tuple[Effect, ...]:
+        """Sign a vote, to be stored before it is sent. Decline instead if other members could not decode the vote."""
+        body, intent, t = vote_body(case, judgement), case.intent, case.ask.body.t
+        record = self._author.write("vote", body, at=t, subject=(intent.id,), realm=intent.header.realm)
+        try:
+            decode_body(record)
+        except DecodeError as exc:
+            return (Decline(case.ask.id, "vote_large", str(exc)),)
+        self._votes[intent.id, t] = (case.ask.id, record)
+        return (StoreVote(intent.id, t, record), SendVote(case.ask.id, record))
+
+
+def vote_body(case: Case, judgement: Judgement) -> Vote:
+    """The body of the vote that states a judgement. If it is too large, it refuses every class with `vote_large`."""
+    governance, ask = case.governance, case.ask.body
+    body = Vote(
+        salt=NO_SALT,
+        intent=case.intent.id,
+        ask=case.ask.id,
+        t=ask.t,
+        scope=governance.epoch.coalition,
+        epoch=governance.epoch.id,
+        engine=governance.engine,
+        expires=judgement.expires,
+        judgements=judgement.classes,
+        working=sha256(encode(judgement.working)),
+        adverse=judgement.adverse,
+    )
+    if len(encode(body)) > BOUNDS[governance.edition].vote_bytes:
+        body = msgspec.structs.replace(body, judgements=tuple(map(_refused_as_too_large, body.judgements)))
+    return body
+
+
+def _refused_as_too_large(judgement: ClassJudgement) -> ClassJudgement:
+    """A short refusal with the cause `vote_large`, in place of a judgement that does not fit into a vote."""
+    state = msgspec.structs.replace(
+        judgement.state,
+        owners=judgement.state.owners[:1],
+        data_classes=(),
+        authority_classes=(),
+        restrictions=(),
+        column_classes=(),
+    )
+    outcome = Outcome(mode=Mode.REFUSE, extent=full_extent(0, 0), causes=(Cause(code="vote_large"),))
+    return ClassJudgement(outcome=outcome, weight=judgement.weight, state=state)

@@ -1,0 +1,58 @@
+"""Finds the vouchers that an intent needs, and those among a member's records that count now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from comity.attestation.evaluation.adverse import weigh_adverse
+from comity.attestation.evaluation.recognition import AcceptedVoucher, Key, accept_voucher, crossings_behind
+from comity.attestation.evaluation.reporting_rights import ReportingRights
+from comity.attestation.state_machines.record_set import Holdings
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.serialization.verified import VerifiedRecord
+
+
+def keys_needed(holdings: Holdings, intent: VerifiedRecord[Intent], t: int) -> set[Key]:
+    """The vouchers for the crossings of an intent, and for the crossings that its inputs were made from."""
+    governance = holdings.governance()
+    if governance is None or not governance.recognitions(t):
+        return set()
+    return {key for _, _, key in crossings_behind(intent, intent.body.classes, holdings.get)}
+
+
+def standing_vouchers(holdings: Holdings, carrier: str, t: int) -> Iterator[AcceptedVoucher]:
+    """The vouchers of a carrier that count at t, beginning with the one that ends last.
+
+    A voucher counts if it names this coalition and carrier, has not ended, and no adverse record strikes it. A quorum
+    must have signed it, in a coalition that is recognised at t and whose epochs include the recognised one.
+    """
+    governance = holdings.governance()
+    unended = [i for end, _, i in reversed(holdings.vouchers.get(carrier, ())) if t < end]
+    for record in (holdings.get(i, Voucher) for i in unended):
+        voucher = accept_voucher(record, governance, holdings.get, t) if record and governance else None
+        if governance is None or record is None or voucher is None:
+            continue
+        if against := holdings.adverse_about({record.id, record.body.statement.epoch}):
+            epochs = holdings.get_all(record.body.epochs, RecognisedEpoch)
+            relied = {part.id: part for part in (record, *epochs)}
+            speakers = ReportingRights(governance.epoch, governance.taxonomy)
+            if record.id in weigh_adverse(against, record, None, relied, {}, speakers, t).struck:
+                continue
+        yield voucher
+
+
+def vouchers_for(holdings: Holdings, keys: Iterable[Key], t: int) -> dict[Key, AcceptedVoucher]:
+    """For each of some keys, the voucher that counts at t and ends last, if there is one."""
+    wanted: dict[str, set[Key]] = {}
+    for key in keys:
+        wanted.setdefault(key[0], set()).add(key)
+    vouchers: dict[Key, AcceptedVoucher] = {}
+    for carrier, lacking in sorted(wanted.items()):
+        for voucher in standing_vouchers(holdings, carrier, t):
+            covered = lacking.intersection(voucher.covered())
+            vouchers |= dict.fromkeys(sorted(covered), voucher)
+            lacking.difference_update(covered)
+            if not lacking:
+                break
+    return vouchers

@@ -1,0 +1,261 @@
+"""Plans which vouchers a carrier collects, renews or revokes, and assembles them from the members' signatures.
+
+A carrier is a member of two coalitions. It collects in the lower one, and publishes in the upper one.
+There is no IO. A node and the simulation both call `look`, then `plan`, and then fill each `PendingVoucher`.
+
+Spec: docs/spec/recognition.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.recognized_coalitions import signer_of
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.supporting_records import certificate_records
+from comity.attestation.state_machines.vote_request_records import records_within
+from comity.attestation.state_machines.voucher_lookup import standing_vouchers, vouchers_for
+from comity.attestation.state_machines.voucher_signing import VoucherChecker
+from comity.protocol.bodies.execution import Transition
+from comity.protocol.bodies.governance import Revocation
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.decision_inputs.vouchers import (
+    Destination,
+    RecognisedEpoch,
+    ToVouch,
+    Voucher,
+    VoucherStatement,
+    Word,
+)
+from comity.protocol.exchange.frames import Answer, AskVoucherFrame, DeclineFrame, RecordsFrame
+from comity.protocol.limits import ASK_BYTES_MAX, ASK_PAST_S, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX, VOUCHER_S
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord, id_of
+
+RENEW_S: Final = VOUCHER_S // 2
+"""A voucher is renewed when it has so much time left. A region can be without a quorum for as long, unnoticed above."""
+SMALL_MAX: Final = 8
+"""Vouchers that a carrier keeps beyond the fewest possible. An ask names at most 256 records, for all carriers."""
+RESENDS_MAX: Final = 16
+"""Times that one member is sent records which it lacks. Each brings a megabyte, or one more generation of ancestors."""
+
+
+@dataclass(frozen=True, slots=True)
+class CrossingCheck:
+    """The carrier's own check of a crossing: why it gets no voucher, or where its data may go on to."""
+
+    crossing: ToVouch
+    objection: Cause | None
+    onward: frozenset[Destination]
+    vouchers: tuple[SignedRecord, ...]
+
+
+@dataclass(slots=True)
+class PendingVoucher:
+    """One statement on its way to a quorum.
+
+    Attributes:
+        words: the signatures, by member.
+        declined: by member, the code with which it has declined. Empty for a member that is ready, and was not asked.
+    """
+
+    holdings: Holdings
+    epoch: EpochState
+    request: AskVoucherFrame
+    words: dict[str, Word] = field(default_factory=dict[str, Word])
+    declined: dict[str, str] = field(default_factory=dict[str, str])
+    _resent: Counter[str] = field(default_factory=Counter[str])
+    _sent: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.words) >= self.epoch.quorum
+
+    def take(self, member: str, answer: Answer) -> AskVoucherFrame | None:
+        """Take a member's answer. Returns the request once more if the member lacks records that are held.
+
+        A signature counts if it is that member's, on this statement, and the quorum still lacks one. Any other answer
+        is noted as a decline. No record is sent twice, and a member gets at most `RESENDS_MAX` further requests.
+        """
+        if isinstance(answer, RecordsFrame) and len(answer.records) == len(Word.__struct_fields__):
+            word = Word(*answer.records)
+            signer = signer_of(word, self.request.statement, self.epoch) if _is_readable(word) else None
+            if signer is not None and signer.member == member and not self.is_complete:
+                self.words[member] = word
+                return None
+        self.declined[member] = answer.code if isinstance(answer, DeclineFrame) else "answer_unreadable"
+        self._resent[member] += 1
+        if not isinstance(answer, DeclineFrame) or self._resent[member] > RESENDS_MAX:
+            return None
+        sent = self._sent.setdefault(member, set())
+        records = records_within(ASK_BYTES_MAX, self._records_to_resend(answer.missing, set(sent)))
+        sent.update(record.id for record in records)
+        again = msgspec.structs.replace(self.request, records=tuple(record.encoded() for record in records))
+        return again if records else None
+
+    def _records_to_resend(self, missing: Iterable[bytes], known: set[bytes]) -> Iterator[SignedRecord]:
+        """The missing records with those that check them, each once. Many versions can share one permit."""
+        for held in filter(None, (self.holdings.get(i) for i in missing if i not in known)):
+            for record in certificate_records(self.holdings, held.id) or [held.record]:
+                if record.id not in known:
+                    known.add(record.id)
+                    yield record
+
+    def lack(self) -> Cause:
+        """Say whose words are missing, each with the code of its answer. No record has this cause, so it names all."""
+        unsigned = self.epoch.members.keys() - self.words.keys()
+        absent = sorted(name for name in unsigned if self.declined.get(name) != "")
+        members = ", ".join(f"{name} ({self.declined.get(name, 'silent')})" for name in absent)
+        names = {"coalition": self.epoch.body.coalition_name, "members": members}
+        return Cause("voucher_votes_missing", parameters={**names, "quorum": self.epoch.quorum})
+
+
+def _is_readable(word: Word) -> bool:
+    """Whether the members above can read a word. A padded one would make the whole voucher unreadable."""
+    try:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(word), type=Word)
+    except msgspec.ValidationError:
+        return False
+    return True
+
+
+@dataclass(frozen=True, slots=True)
+class Carrier:
+    """A member of the coalition `lower`, and of `upper`, which recognises it. `author` signs in `upper`."""
+
+    lower: Holdings
+    upper: Holdings
+    author: Author
+
+    def look(self, crossings: Iterable[ToVouch], now: int) -> dict[bytes, CrossingCheck]:
+        """Check crossings as the other members will. Returns the results by entry.
+
+        Each result has the objection, if any, and the destinations wanted above to which all owners but the carrier
+        agree. There are no results until the lower coalition's policies have arrived.
+        """
+        governance, to = self.lower.governance(), self.upper.epoch.coalition
+        if governance is None:
+            return {}
+        checker = VoucherChecker(self.lower, governance, self.author.member, now)
+        destinations = self._destinations(now)
+        checks: dict[bytes, CrossingCheck] = {}
+        for crossing in crossings:
+            objection = checker.objection(crossing, to)
+            cause = objection.cause if objection else None
+            vouchers = tuple(checker.vouchers.values())
+            versions, owners = crossing.versions, crossing.state.owners
+            agreed = [onward for onward in destinations if not checker.not_agreeing(versions, owners, onward)]
+            checks[crossing.entry(to)] = CrossingCheck(crossing, cause, frozenset(agreed), vouchers)
+            checker.vouchers.clear()
+        return checks
+
+    def _destinations(self, now: int) -> set[Destination]:
+        """The further crossings that members above have agreed to. So they learn of no other from the owners below."""
+        by_member: dict[str, list[Destination]] = {}
+        for transition in sorted(self.upper.every(Transition), key=lambda transition: -transition.header.at):
+            body = transition.body
+            if body.to is not None and body.type == "cross" and now < body.not_after:
+                wanted = Destination(body.to, body.asset, body.purpose)
+                by_member.setdefault(transition.member, []).append(wanted)
+        share = ONWARD_MAX // MEMBERS_MAX
+        return {to for member in self.upper.epoch.members for to in by_member.get(member, [])[:share]}
+
+    def to_take_back(
+        self, looked: Mapping[bytes, CrossingCheck], now: int, doubted: Container[bytes] = ()
+    ) -> list[SignedRecord]:
+        """Revoke this member's vouchers that have an entry with an objection, or a destination without agreement.
+
+        Only vouchers that count now are revoked. The revocations are returned, and not yet published.
+
+        Args:
+            doubted: vouchers that are also revoked if one of their entries was not checked.
+        """
+        body, revocations = Revocation(NO_SALT, "no_longer_vouched"), list[SignedRecord]()
+        for voucher in standing_vouchers(self.upper, self.author.member, now):
+            statement = voucher.record.body.statement
+            checks = (looked[entry] for entry in statement.entries if entry in looked)
+            is_lost = voucher.record.id in doubted and not looked.keys() >= set(statement.entries)
+            if is_lost or any(
+                check.objection or not check.onward.issuperset(statement.onward) for check in checks
+            ):
+                revocations.append(self.author.write("revocation", body, now, subject=(voucher.record.id,)))
+        return revocations
+
+    def plan(self, looked: Mapping[bytes, CrossingCheck], now: int) -> list[PendingVoucher]:
+        """The statements to collect: for vouchers that are missing or end soon, and for all if many are small."""
+        member, lower = self.author.member, self.lower.epoch.coalition
+        sound = {entry: check for entry, check in looked.items() if check.objection is None}
+        held = vouchers_for(self.upper, ((member, lower, entry) for entry in sound), now)
+        batches = list(_batches(sound))
+        if len({voucher.record.id for voucher in held.values()}) <= len(batches) + SMALL_MAX:
+            due = dict(sound)
+            for (_, _, entry), voucher in held.items():
+                statement = voucher.record.body.statement
+                if now + RENEW_S < statement.not_after and sound[entry].onward == frozenset(statement.onward):
+                    del due[entry]
+            batches = list(_batches(due))
+        return [self._pending_voucher(batch, now) for batch in batches]
+
+    def _pending_voucher(self, batch: Mapping[bytes, CrossingCheck], now: int) -> PendingVoucher:
+        epoch, onward = self.lower.epoch, tuple(sorted(next(iter(batch.values())).onward))
+        # The clocks of the others may be behind.
+        end = now + VOUCHER_S - ASK_PAST_S
+        to, member = self.upper.epoch.coalition, self.author.member
+        statement = VoucherStatement(epoch.coalition, epoch.id, to, member, tuple(batch), end, onward)
+        below = records_within(
+            ASK_BYTES_MAX, {record for check in batch.values() for record in check.vouchers}
+        )
+        crossings = tuple(check.crossing for check in batch.values())
+        records = sorted(record.encoded() for record in below)
+        return PendingVoucher(self.lower, epoch, AskVoucherFrame(statement, crossings, tuple(records)))
+
+    def voucher(self, collection: PendingVoucher, now: int) -> list[SignedRecord]:
+        """The voucher of a complete collection, after the epochs that it needs."""
+        chain = self._recognised_epoch_records(now)[: collection.epoch.number + 1]
+        words = tuple(collection.words[member] for member in sorted(collection.words))
+        body = Voucher(NO_SALT, collection.request.statement, words, tuple(link.id for link in chain))
+        return [*chain, self.author.write("voucher", body, now, subject=(collection.epoch.coalition,))]
+
+    def newer_epochs(self, now: int) -> list[SignedRecord]:
+        """The epochs that the upper coalition lacks from this member. It learns of none before the first voucher."""
+        lower = self.lower.epoch.coalition
+        is_known = any(id_of(held.body.epoch) == lower for held in self.upper.every(RecognisedEpoch))
+        return (
+            [link for link in self._recognised_epoch_records(now) if link.id not in self.upper.state]
+            if is_known
+            else []
+        )
+
+    def _recognised_epoch_records(self, now: int) -> list[SignedRecord]:
+        own = (link for link in self.upper.every(RecognisedEpoch) if link.member == self.author.member)
+        brought = {link.body.epoch: link.record for link in own}
+        chain: list[SignedRecord] = []
+        for state in self.lower.epochs.values():
+            epoch, before = state.verified.record.encoded(), state.body.previous
+            body = RecognisedEpoch(NO_SALT, epoch, tuple(commit.encoded() for commit in state.commits))
+            subject = (before,) if before is not None else ()
+            chain.append(
+                brought.get(epoch) or self.author.write("recognised_epoch", body, now, subject=subject)
+            )
+        return chain
+
+
+def _batches(looked: Mapping[bytes, CrossingCheck]) -> Iterator[dict[bytes, CrossingCheck]]:
+    """Divide crossings among statements. Those of one statement have the same destinations, and fit into a frame."""
+    batch, onward, versions, size = dict[bytes, CrossingCheck](), frozenset[Destination](), 0, 0
+    for entry, check in sorted(looked.items(), key=lambda item: (sorted(item[1].onward), item[0])):
+        more, larger = len(check.crossing.versions), len(encode(check.crossing))
+        is_full = versions + more > VOUCHED_MAX or size + larger > ASK_BYTES_MAX
+        if batch and (check.onward != onward or is_full):
+            yield batch
+            batch, versions, size = {}, 0, 0
+        batch[entry], onward, versions, size = check, check.onward, versions + more, size + larger
+    if batch:
+        yield batch

@@ -1,0 +1,92 @@
+"""Refuses a Dagster step whose return value Comity could not restrict or check, such as None or a path.
+
+`steps/project_stores/enforceable.py` has the rule.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from types import NoneType
+
+import dagster as dg
+
+from comity.dagster_bridge.gate.output_stores import BindsContent, place_of, table_of
+from comity.dagster_bridge.introspection.asset_facts import asset_name, declared_columns
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
+from comity.dagster_bridge.introspection.return_types import origins_in, origins_of
+from comity.node.client import TermForm
+from comity.protocol.errors import ConfigError
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+from comity.steps.lifecycle.errors import WriteRefused
+from comity.steps.project_stores.enforceable import NO_ROWS, OutputUnderPermit
+from comity.steps.project_stores.stored_content import DataPlace
+
+
+def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
+    """The assets whose declared columns Comity cannot check: they return no table, and declare no place."""
+    for assets in assets_defs_of(definitions):
+        metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
+        declaring = {key for key, entries in metadata.items() if declared_columns(entries)}
+        if not declaring or not assets.is_executable:
+            continue
+        for origin in origins_in(assets):
+            if origin.key not in declaring:
+                continue
+            # The step reports wrong metadata.
+            with contextlib.suppress(ConfigError):
+                place = place_of("/".join(origin.key.path), metadata[origin.key], places)
+                if place is None and issubclass(origin.kind(), NO_ROWS):
+                    yield asset_name(origin.key, metadata[origin.key])
+
+
+def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
+    """The assets that may be tables in an engine, which no IO manager gets."""
+    for assets in assets_defs_of(definitions):
+        metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
+        for origin in origins_in(assets):
+            name = "/".join(origin.key.path)
+            if origin.in_engine(has_table=table_of(name, metadata[origin.key], places) is not None):
+                yield name
+
+
+def require_enforceable(
+    context: StepExecutionContext, under_permit_of: Callable[[dg.AssetKey], OutputUnderPermit | None]
+) -> None:
+    """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
+
+    The class of the function's value decides. An unknown class passes, as does a value for an IO manager that this op
+    lacks: both are checked later. An output is skipped if `under_permit_of` gives None.
+
+    Raises:
+        WriteRefused: the permit withholds data that Comity cannot take out of such a value. Or Comity must see the
+            columns, the value has no rows (None, a number, text, bytes or a path), and no place is declared.
+    """
+    for origin in origins_of(context):
+        under_permit = under_permit_of(origin.key)
+        if under_permit is None or not under_permit.must_see:
+            continue
+        kind = origin.kind()
+        # An op of a graph does not have the IO managers of the other ops.
+        manager = getattr(context.resources, origin.output.io_manager_key, None)
+        store_can_restrict = (
+            under_permit.restricts
+            and isinstance(manager, BindsContent)
+            and manager.may_hold(kind, under_permit.permitted)
+        )
+        if manager is None and kind is not NoneType:
+            continue
+        if obstacle := under_permit.obstacle(kind, is_held=store_can_restrict):
+            raise _refusal(under_permit, f"{obstacle} The step was not started.")
+
+
+def refused_late(
+    under_permit: OutputUnderPermit, text: str, value: object = None, cause: TermForm | None = None
+) -> WriteRefused:
+    """The error of a step whose function has run, and may have stored data by itself."""
+    return _refusal(under_permit, under_permit.after_work(text, value), cause)
+
+
+def _refusal(under_permit: OutputUnderPermit, text: str, cause: TermForm | None = None) -> WriteRefused:
+    cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": under_permit.permitted.asset})
+    return WriteRefused(text, [cause], under_permit.answer)

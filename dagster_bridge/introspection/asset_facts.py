@@ -1,0 +1,325 @@
+"""Reads outputs, inputs and partitions from Dagster's asset graph, and parses metadata such as `comity/subject`.
+
+A step and the launcher that asks for it beforehand have to state exactly the same facts. Then the step finds the intent
+that was filed for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.column_facts import (
+    DBT_ID,
+    DBT_MANIFEST,
+    column_notes,
+    keeps_rows,
+    schema_columns,
+)
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
+from comity.dagster_bridge.introspection.reversibility import Stores
+from comity.node.client import InputForm, OutputForm
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.serialization.name_escaping import AssetSlot, asset_spelled
+from comity.steps.storage.declared_columns import DeclaredColumns
+
+if TYPE_CHECKING:
+    from comity.dagster_bridge.introspection.internals import AssetGraph
+    from comity.steps.tables.column_checks import Window
+
+_DBT_MATERIALIZATION: Final = "dagster-dbt/materialization_type"
+ASSET_KEY: Final = "comity/asset"
+"""Asset metadata that you set. Identifies an external asset as a partner's asset by its full ID, `<member>/<path>`."""
+SHARED: Final = "comity/shared"
+"""Metadata on a partner's asset, set by `partner_assets`. Indicates that the partner shares the asset through its
+node."""
+SET_APART: Final = "comity/set_apart"
+"""Internal. Marks an asset that a development run only reads, and that has been given a `comity/asset` ID that no
+policy covers."""
+EXTERNAL_EFFECT: Final = "comity/external_effect"
+"""Asset metadata that you set. Use `True` if the asset's function has a side effect that can't be undone."""
+SUBJECT: Final = "comity/subject"
+"""Asset metadata that you set. The column that identifies the person each row is about (the data subject)."""
+PARTITION_EXPR: Final = "partition_expr"
+"""Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
+UNTYPED: Final = "string"
+"""The type that Dagster fills in if a column has no declared type. Such a column is not checked."""
+
+INPUTS_MAX: Final = ITEMS_MAX
+"""Most asset partitions that one step can read: as many as an intent can make."""
+
+
+def asset_name(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
+    """The id of an asset: for a partner's asset the id in its metadata, otherwise the path of its key.
+
+    Raises:
+        ConfigError: the metadata names no asset.
+    """
+    named = metadata.get(ASSET_KEY)
+    if named is None:
+        return asset_spelled("/".join(key.path))
+    text = named.value if isinstance(named, dg.TextMetadataValue) else named
+    if not isinstance(text, str) or "/" not in text:
+        raise ConfigError(
+            f"Invalid {ASSET_KEY} metadata on {key.to_user_string()}: expected `<member>/<path>`, got"
+            f" {text!r}."
+        )
+    return asset_spelled(text)
+
+
+def is_partners(metadata: Mapping[str, Any]) -> bool:
+    """Whether the metadata of an asset say that a partner makes it."""
+    return ASSET_KEY in metadata and SET_APART not in metadata
+
+
+def name_of(graph: AssetGraph, key: dg.AssetKey) -> str:
+    """The id of an asset that a graph has, or only names. Raises as `asset_name`."""
+    return asset_name(key, graph.get(key).metadata if graph.has(key) else {})
+
+
+def names_concerned(
+    graph: AssetGraph, outputs: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
+) -> tuple[frozenset[str], frozenset[str]]:
+    """The assets that some work makes, and all that they come from, however far up. No limit on size applies.
+
+    Raises:
+        ConfigError: a partner's asset has no name.
+    """
+    origins = {origin for key in outputs for origin in graph.get_ancestor_asset_keys(key)}
+    name = partial(name_of, graph)
+    return frozenset(map(name, outputs)), frozenset(map(name, origins.union(read)))
+
+
+def parents_read(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
+    """The assets on which the assets of a unit of work depend. One that depends on itself reads earlier partitions."""
+    return {
+        parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
+    }
+
+
+def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    """Whether an asset is declared as a view of its parents. Earlier releases of Dagster have no such assets."""
+    return graph.has(key) and bool(getattr(graph.get(key), "is_virtual", False))
+
+
+def behind_view(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.AssetKey], set[dg.AssetKey]]:
+    """The views that an asset consists of, and all assets that these read. Both are empty if it is not a view."""
+    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    views, sources, pending = set[dg.AssetKey](), set[dg.AssetKey](), {key}
+    while pending:
+        if _is_view(whole, view := pending.pop()):
+            views.add(view)
+            pending |= whole.get(view).parent_keys - sources
+            sources |= whole.get(view).parent_keys
+    return views, sources
+
+
+def _is_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    """Whether an asset is a view of dbt. Other virtual assets name their place, so readers can verify them."""
+    kind = graph.get(key).metadata.get(_DBT_MATERIALIZATION) if graph.has(key) else None
+    return bool(getattr(kind, "value", kind) == "view")
+
+
+def _require_sources_named(where: str, graph: AssetGraph, read: Collection[dg.AssetKey]) -> None:
+    """Raise `ConfigError` if some work reads a virtual asset that no step makes, and does not name its sources."""
+    # The graph of a job has only the job's assets and their parents.
+    whole: AssetGraph = getattr(graph, "source_asset_graph", graph)
+    for key in read:
+        if not is_virtual(whole, key):
+            continue
+        if whole.get(key).is_materializable:
+            continue
+        sources = whole.get_non_virtual_ancestor_keys(key)
+        if unnamed := sorted(source.to_user_string() for source in sources if source not in read):
+            raise ConfigError(
+                f"Cannot run {where}, because it reads {key.to_user_string()}, a virtual asset without a"
+                " function. The step's lineage would omit the data behind that view. Add"
+                f" {', '.join(unnamed)} to the step's `deps`."
+            )
+
+
+def outputs_made(
+    where: str,
+    graph: AssetGraph,
+    keys: Collection[dg.AssetKey],
+    partitions: tuple[str, ...],
+    stores: Stores,
+    unseen: Collection[str],
+) -> Iterator[OutputForm]:
+    """The outputs of a unit of work.
+
+    A function may mix all of its inputs, whatever its definition says. A dbt model is only made from those it names.
+
+    Args:
+        where: the unit of work, as error messages name it.
+        unseen: the assets whose declared columns Comity cannot check.
+
+    Raises:
+        ConfigError: there are more outputs than one intent holds, or the metadata of an asset does not say clearly
+            whether it has an outside effect, or which column names its subjects.
+    """
+    if len(keys) * max(1, len(partitions)) > ITEMS_MAX:
+        raise ConfigError(
+            f"Cannot run {where}, because it materializes {len(partitions)} partitions of {len(keys)} assets"
+            f" at once, and the limit is {ITEMS_MAX} outputs per step. Run it in smaller partition ranges."
+        )
+    outside = {parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys}
+    for key in keys:
+        node = graph.get(key)
+        name, metadata = name_of(graph, key), node.metadata
+        inside = {parent for parent in node.parent_keys if parent in keys and parent != key}
+        # None stands for all inputs of the unit.
+        read = set(node.parent_keys) if DBT_ID in metadata else outside | inside if inside else None
+        reads = sorted(name_of(graph, source) for source in read) if read is not None else None
+        columns, notes = declared_columns(metadata), column_notes(metadata)
+        external_effect = _has_external_effect(name, metadata)
+        # A wrong value stops the step before it asks.
+        subject_column(metadata)
+        for partition in partitions if node.partitions_def is not None and partitions else ("",):
+            yield OutputForm(
+                name,
+                partition,
+                columns,
+                reversible=stores.get(name) == "versioned",
+                isolates=name in stores,
+                external_effect=external_effect,
+                reads=reads,
+                column_notes=notes,
+                keeps_rows=keeps_rows(metadata),
+                is_unseen=name in unseen,
+            )
+
+
+def inputs_read(
+    where: str,
+    graph: AssetGraph,
+    instance: dg.DagsterInstance,
+    outputs: tuple[dg.AssetKey, ...],
+    read: Collection[dg.AssetKey],
+    partitions: tuple[str, ...],
+) -> tuple[InputForm, ...]:
+    """The slots that a unit of work reads of the assets in `read`. `where` names the unit in errors.
+
+    Raises:
+        ConfigError: the unit reads more slots than one intent can hold, or a view whose sources it does not name.
+    """
+    if outputs:
+        _require_sources_named(where, graph, read)
+    slots: set[AssetSlot] = set()
+    with partition_loading_context(dynamic_partitions_store=instance):
+        for key in read:
+            name = name_of(graph, key)
+            if not graph.has(key) or graph.get(key).partitions_def is None:
+                slots.add(AssetSlot(name, ""))
+                continue
+            for child in outputs:
+                if key not in graph.get(child).parent_keys:
+                    continue
+                for partition in partitions if graph.get(child).partitions_def is not None else (None,):
+                    mapped = graph.get_parent_partition_keys_for_child(partition, key, child)
+                    slots.update(
+                        AssetSlot(name, str(part)) for part in mapped.partitions_subset.get_partition_keys()
+                    )
+                    if len(slots) > INPUTS_MAX:
+                        raise ConfigError(
+                            f"Cannot run {where}, because it reads more than {INPUTS_MAX} partitions at"
+                            " once. Run it in smaller partition ranges."
+                        )
+            if not outputs:
+                slots.update(AssetSlot(name, part) for part in partitions or ("",))
+    return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(slots))
+
+
+def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
+    entry = metadata.get(EXTERNAL_EFFECT, False)
+    declared = entry.value if isinstance(entry, dg.BoolMetadataValue) else entry
+    if not isinstance(declared, bool):
+        # If another value counted as False, the message would be sent without the approval.
+        raise ConfigError(
+            f"Invalid {EXTERNAL_EFFECT} metadata on {name}: expected True or False, got {declared!r:.80}."
+        )
+    return declared
+
+
+def subject_column(metadata: Mapping[str, Any]) -> str:
+    """The column that names the subjects of an asset's decisions; empty if the asset has none.
+
+    Raises:
+        ConfigError: the metadata is not the name of a column.
+    """
+    entry = metadata.get(SUBJECT)
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if entry is None and manifest is not None:
+        from comity.node.sql_tracing.dbt_manifest import dbt_subject
+
+        entry = dbt_subject(manifest, str(metadata.get(DBT_ID)))
+    if entry is None:
+        return ""
+    column = entry.value if isinstance(entry, dg.TextMetadataValue) else entry
+    if not isinstance(column, str) or not column:
+        raise ConfigError(f"Invalid {SUBJECT} metadata: expected a column name, got {column!r:.80}.")
+    return column
+
+
+def declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:
+    if DBT_ID in metadata:
+        # A dbt project describes the columns that somebody wanted to explain, and not all that a model has.
+        return None
+    # A schema without columns declares nothing. It must not look like a table without columns to protect.
+    return [column.name for column in schema_columns(metadata)] or None
+
+
+def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str) -> DeclaredColumns:
+    """Read the column types and the partition columns that are declared for one partition of an asset.
+
+    Raises:
+        ConfigError: `partition_expr` names no column for a dimension of the asset's partitions.
+    """
+    node = context.job_def.asset_layer.get(key)
+    types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
+    return DeclaredColumns(types, belongs_in(node, partition), subject_column(node.metadata))
+
+
+def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | Window]:
+    """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
+    return _partition_filter(
+        node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key
+    )
+
+
+def _partition_filter(
+    partitions: dg.PartitionsDefinition[Any] | None, expr: Any, partition: str, key: dg.AssetKey
+) -> dict[str, str | Window]:
+    expr = expr.value if isinstance(expr, (dg.TextMetadataValue, dg.JsonMetadataValue)) else expr
+    if partitions is None or not partition or expr is None:
+        return {}
+    if isinstance(partitions, dg.MultiPartitionsDefinition):
+        keys = partitions.get_partition_key_from_str(partition).keys_by_dimension
+        dimensions = {dimension.name: dimension.partitions_def for dimension in partitions.partitions_defs}
+        if not isinstance(expr, Mapping) or set(cast("Mapping[str, Any]", expr)) != set(dimensions):
+            raise ConfigError(
+                f"The {PARTITION_EXPR} metadata on {key.to_user_string()} must specify a column for each"
+                f" partition dimension: {', '.join(sorted(dimensions))}."
+            )
+        by_dimension = cast("Mapping[str, object]", expr)
+        return {
+            str(by_dimension[name]): _key_or_window(part, keys[name])
+            for name, part in sorted(dimensions.items())
+        }
+    if not isinstance(expr, str):
+        raise ConfigError(
+            f"Invalid {PARTITION_EXPR} metadata on {key.to_user_string()}: expected a column name, got"
+            f" {expr!r:.80}."
+        )
+    return {expr: _key_or_window(partitions, partition)}
+
+
+def _key_or_window(partitions: dg.PartitionsDefinition[Any], key: str) -> str | Window:
+    if isinstance(partitions, dg.TimeWindowPartitionsDefinition):
+        window = partitions.time_window_for_partition_key(key)
+        return window.start, window.end
+    return key

@@ -1,0 +1,90 @@
+"""Lists the source files of each Dagster asset and dbt model, for code reviews.
+
+Spec: docs/spec/evidence.md, "The source of an asset".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import asset_name
+from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
+from comity.dagster_bridge.introspection.internals import assets_defs_of, function_of
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence.sources import Code, Source
+
+if TYPE_CHECKING:
+    from comity.steps.evidence.dbt_sources import DbtSources
+
+Sources: TypeAlias = dict[str, Callable[[], Source]]
+"""By asset. A source is listed when it is first needed, because the process of a step needs only its own."""
+
+
+def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
+    """The sources of the assets. Code that cannot be read has none."""
+    sources: Sources = {}
+    with contextlib.suppress(ConfigError):
+        code, read = Code(entry), cache(_dbt_project)
+        resources = definitions.resources or {}
+        for assets in assets_defs_of(definitions):
+            source = cache(partial(_source, code, assets))
+            for spec in assets.specs:
+                of_asset: Callable[[], Source] = source
+                if DBT_ID in spec.metadata:
+                    used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
+                    of_asset = partial(_of_model, source, spec.metadata, used, read)
+                sources[asset_name(spec.key, spec.metadata)] = of_asset
+    return sources
+
+
+def listed(sources: Mapping[str, Callable[[], Source]], assets: Iterable[str]) -> dict[str, Source]:
+    """The sources of those assets that have one."""
+    by_asset: dict[str, Source] = {}
+    for name in sorted(sources.keys() & assets):
+        with contextlib.suppress(ConfigError):
+            by_asset[name] = sources[name]()
+    return by_asset
+
+
+def _dbt_project(folder: str) -> DbtSources:
+    from comity.steps.evidence.dbt_sources import DbtSources
+
+    return DbtSources(Path(folder))
+
+
+def _of_model(
+    of_op: Callable[[], Source],
+    metadata: Mapping[str, Any],
+    resources: list[Any],
+    read: Callable[[str], DbtSources],
+) -> Source:
+    """The source of a model. dbt's own process checks that it has parsed these files.
+
+    Raises:
+        ConfigError: the project is not known, or its files do not show all that dbt compiles into the model.
+    """
+    manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
+    holders = (metadata.get("dagster_dbt/project"), *resources)
+    folders = filter(None, (getattr(holder, "project_dir", None) for holder in holders))
+    if model in manifest.get("nodes", ()):
+        for project in map(read, map(str, folders)):
+            is_its = project.name == manifest["metadata"].get("project_name")
+            if is_its and (lists := project.of_node(manifest, model)):
+                return replace(of_op(), lists=[*of_op().lists, *lists])
+    raise ConfigError(f"Cannot find the source files of {model}.")
+
+
+def _source(code: Code, assets: dg.AssetsDefinition) -> Source:
+    functions = [inspect.unwrap(function_of(op)) for op in assets.node_def.iterate_op_defs()]
+    known = [function.__code__ for function in functions if inspect.isfunction(function)]
+    named = [(body.co_filename, body.co_qualname) for body in known]
+    # A graph is more than its ops, even if it has only one.
+    return code.made_by(named if isinstance(assets.node_def, dg.OpDefinition) else [*named, ("", "")])

@@ -1,0 +1,166 @@
+"""Reads the signs that an asset leaves the organization from its group, its IO manager and its dbt model."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import name_of
+from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
+from comity.node.client.export_detection import managers_elsewhere, sign_of_leaving, suggest_export
+from comity.protocol.serialization.name_escaping import asset_spelled
+from comity.steps.evidence.direct_writes import OwnWrite, find_writes_in_source
+
+_DEFAULT_MANAGER: Final = "io_manager"
+_PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
+"""Settings of an IO manager that say where it writes."""
+_WRITES_FILE: Final = re.compile(
+    r"""\b(copy(?=\s[^;]*\bto\s*(?:['"{]|program\b)|\s+into\s+[@'])"""
+    r"""|unload(?=\s*\()|export(?=\s+data(?:base\s+['{]|\s+(?:options|with)\b)))""",
+    re.IGNORECASE,
+)
+"""SQL that writes a file in DuckDB, PostgreSQL, Snowflake, Redshift, or BigQuery. The target may be Jinja."""
+_COPIES_MODEL: Final = re.compile(
+    r"copy\s*(\(\s*select\s+\*\s+from\s*)?\{\{\s*this\s*\}\}\s*\)?\s*to\b", re.IGNORECASE
+)
+_COMMENTS: Final = re.compile(r"(?<!\S)--[^\n]*|/\*.*?\*/|\{#.*?#\}", re.DOTALL)
+
+
+def store_words(key: str, manager: object) -> list[str]:
+    """The key and the class of an IO manager, and the settings that say where it writes; empty for the default one."""
+    if key == _DEFAULT_MANAGER:
+        return []
+    fields: Mapping[str, Any] = getattr(type(manager), "model_fields", {})
+    places = [str(getattr(manager, name, "")) for name in fields if _PLACES.search(name)]
+    return [key, type(manager).__name__, *places]
+
+
+def is_published(manager: object, path: str) -> bool:
+    """Whether one of Comity's IO managers copies an asset for partners."""
+    publish = getattr(manager, "publish", None)
+    if not publish:
+        return False
+    from comity.steps.storage.exchange.partner_copies import published_by
+
+    return published_by(publish, path) is not None
+
+
+def get_dbt_manifest(metadata: Mapping[str, Any]) -> Any:
+    return getattr(metadata.get(DBT_MANIFEST), "manifest", {})
+
+
+def get_dbt_node(metadata: Mapping[str, Any]) -> Any:
+    """Return an asset's node in dbt's manifest, or an empty dict if dbt does not build the asset."""
+    return get_dbt_manifest(metadata).get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
+
+
+def get_dbt_schema(metadata: Mapping[str, Any]) -> str:
+    return str(get_dbt_node(metadata).get("config", {}).get("schema") or "")
+
+
+def find_dbt_writes(metadata: Mapping[str, Any], *, is_restricted: bool = False) -> list[OwnWrite]:
+    """Return how a dbt model writes files: through its materialization, its hooks, its macros, or its Python code.
+
+    With `is_restricted`, skip files that contain only the model's own table, to which Comity has applied the permit.
+    """
+    model = get_dbt_node(metadata)
+    config, path = model.get("config", {}), model.get("original_file_path") or ""
+    texts = [hook.get("sql", "") for hook in config.get("post-hook") or ()]
+    texts += _read_macros(get_dbt_manifest(metadata), model)
+    if is_restricted:
+        texts = [_COPIES_MODEL.sub(" ", text) for text in texts]
+    texts += (hook.get("sql", "") for hook in config.get("pre-hook") or ())
+    calls = {call.upper() for text in texts for call in _WRITES_FILE.findall(_COMMENTS.sub(" ", text))}
+    if config.get("materialized") == "external" and not is_restricted:
+        calls.add("external")
+    writes = [OwnWrite(call, path, 0) for call in sorted(calls)]
+    if model.get("language") == "python":
+        writes += find_writes_in_source(model.get("raw_code") or "", path)
+    return writes
+
+
+def _read_macros(manifest: Any, model: Any) -> Iterator[str]:
+    """Yield the code of the macros that a model or its hooks call, directly or indirectly."""
+    queue: list[str] = list(model.get("depends_on", {}).get("macros", ()))
+    for name in queue:
+        macro = manifest.get("macros", {}).get(name, {})
+        queue.extend(set(macro.get("depends_on", {}).get("macros", ())).difference(queue))
+        yield macro.get("macro_sql", "")
+
+
+def suggest_export_in_step(context: StepExecutionContext, key: dg.AssetKey) -> str:
+    """Call `suggest_export` for one of a step's outputs."""
+    node = context.job_def.asset_layer.asset_graph.get(key)
+    folder, schema = dbt_folder(node.metadata), get_dbt_schema(node.metadata)
+    return suggest_export("/".join(key.path), group=node.group_name or "", folder=folder, schema=schema)
+
+
+def dbt_folder(metadata: Mapping[str, Any]) -> str:
+    """The folder of a dbt model within its project; empty for another asset."""
+    return "/".join(PurePosixPath(get_dbt_node(metadata).get("original_file_path") or "").parts[:-1])
+
+
+@dataclass(frozen=True, slots=True)
+class WeakSigns:
+    """The facts of a project that only make a step warn.
+
+    Attributes:
+        unread: the assets that no other asset reads. A file that such an asset writes is for somebody else.
+        read: the names of the other assets that the project materializes.
+        managers: by asset, the key of its IO manager if others may read there.
+    """
+
+    unread: frozenset[dg.AssetKey] = frozenset()
+    managers: Mapping[dg.AssetKey, str] = field(default_factory=dict[dg.AssetKey, str])
+    read: frozenset[str] = frozenset()
+
+    def has_reader(self, name: str) -> bool:
+        """Return whether another asset in the code location reads the asset."""
+        return asset_spelled(name) in self.read
+
+
+def weak_signs(definitions: dg.Definitions) -> WeakSigns:
+    shared: Mapping[str, Any] = definitions.resources or {}
+    stores, read = dict[dg.AssetKey, list[str]](), set[dg.AssetKey]()
+    for assets in assets_defs_of(definitions):
+        for spec in assets.specs:
+            # An asset that reads its own earlier partitions is not its own downstream reader.
+            read.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
+        for key in assets.keys_by_output_name.values():
+            name = assets.get_io_manager_key_for_asset_key(key)
+            stores[key] = store_words(name, assets.resource_defs.get(name, shared.get(name)))
+    elsewhere = managers_elsewhere(list(stores.values()))
+    managers = {key: store[0] for key, store in stores.items() if store and store[0] in elsewhere}
+    names = frozenset(asset_spelled("/".join(key.path)) for key in stores.keys() & read)
+    return WeakSigns(frozenset(stores.keys() - read), managers, names)
+
+
+def signs_in_step(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> dict[str, str]:
+    """The signs of a step's outputs, by their names. The node looks at the names by itself."""
+    assets, graph, signs = context.assets_def, context.job_def.asset_layer.asset_graph, dict[str, str]()
+    if assets is None:
+        return signs
+    for key in keys:
+        node, manager_key = graph.get(key), assets.get_io_manager_key_for_asset_key(key)
+        manager = _configured(context, manager_key)
+        sign = sign_of_leaving(
+            "",
+            group=node.group_name or "",
+            folder=dbt_folder(node.metadata),
+            store=store_words(manager_key, manager),
+            published=is_published(manager, "/".join(key.path)),
+        )
+        signs |= {name_of(graph, key): sign} if sign else {}
+    return signs
+
+
+def _configured(context: StepExecutionContext, key: str) -> object:
+    """An IO manager as the definitions have it. Every op of a graph finds the same, whichever resources it has."""
+    definition: Any = context.job_def.resource_defs.get(key)
+    return getattr(definition, "configurable_resource", definition)

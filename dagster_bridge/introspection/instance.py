@@ -1,0 +1,289 @@
+"""Lists, creates, holds, requeues and fails runs in Dagster's instance, and turns their retries off and on.
+
+Everything of Dagster's instance, launchers and queue that the bridge uses and Dagster does not promise to keep.
+
+`internals` does the same for code locations, and `version_check` checks both. The functions here are the few actions on
+runs that the launcher and the coordinator need.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+
+import dagster as dg
+from dagster._core.definitions.selector import JobSubsetSelector
+from dagster._core.events import EngineEventData, JobFailureData, RunFailureReason
+from dagster._core.instance.config import is_dagster_home_set
+from dagster._core.launcher.base import (
+    CheckRunHealthResult,
+    LaunchRunContext,
+    ResumeRunContext,
+    RunLauncher,
+    WorkerStatus,
+)
+from dagster._core.run_coordinator.queued_run_coordinator import RunQueueConfig
+from dagster._core.snap.execution_plan_snapshot import ExecutionPlanSnapshot
+from dagster._core.storage.tags import (
+    ASSET_PARTITION_RANGE_END_TAG,
+    ASSET_PARTITION_RANGE_START_TAG,
+    PARENT_RUN_ID_TAG,
+    PARTITION_NAME_TAG,
+    ROOT_RUN_ID_TAG,
+)
+from dagster._serdes import ConfigurableClass, ConfigurableClassData
+from dagster_shared.error import SerializableErrorInfo
+
+from comity.dagster_bridge.introspection.internals import location_of
+
+if TYPE_CHECKING:
+    from dagster._core.workspace.context import BaseWorkspaceRequestContext
+
+    Workspace: TypeAlias = BaseWorkspaceRequestContext
+
+__all__ = [
+    "ASSET_PARTITION_RANGE_END_TAG",
+    "ASSET_PARTITION_RANGE_START_TAG",
+    "PARTITION_NAME_TAG",
+    "CheckRunHealthResult",
+    "ConfigurableClass",
+    "ConfigurableClassData",
+    "LaunchRunContext",
+    "ResumeRunContext",
+    "RunLauncher",
+    "RunQueueConfig",
+    "WorkerStatus",
+]
+
+MAX_RETRIES_TAG: Final = "dagster/max_retries"
+"""Dagster's own: how often its daemon starts a failed run again."""
+RETRY_ON_FAILURE_TAG: Final = "dagster/retry_on_asset_or_op_failure"
+"""Dagster's own: whether its daemon may start a run again after a step of it has failed."""
+_BEFORE: Final[Mapping[str, str]] = {
+    MAX_RETRIES_TAG: "comity/max_retries",
+    RETRY_ON_FAILURE_TAG: "comity/retry_on_failure",
+}
+"""Tags in which a refused run keeps the previous values of these tags; empty if a tag had no value."""
+_REFUSED: Final = "GovernanceRefusal"
+_TAG_LIMITS: Final = "tag_concurrency_limits"
+_OVER: Final = (dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED)
+_OUTSIDE: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
+"""Runs that were not launched yet, and runs of which Dagster only keeps a record."""
+OPEN: Final = tuple(status for status in dg.DagsterRunStatus if status not in (*_OVER, *_OUTSIDE))
+"""All others, also in a status that a later version of Dagster has added: such a run may still write."""
+
+
+def project_instance() -> dg.DagsterInstance:
+    """The instance of the project, which knows its partitions, or an empty one."""
+    kind: Any = dg.DagsterInstance
+    return cast("dg.DagsterInstance", kind.get() if is_dagster_home_set() else kind.ephemeral())
+
+
+def graph_and_metadata(
+    run: dg.DagsterRun, workspace: Workspace | None
+) -> tuple[Any, Mapping[str, object]] | None:
+    """The asset graph and the metadata of the definitions that a run was launched from; None without a code location.
+
+    Raises:
+        Exception: Dagster's own error, if the code location cannot be loaded. Dagster's daemon handles it.
+    """
+    origin = run.remote_job_origin
+    if origin is None or workspace is None:
+        return None
+    location = workspace.get_code_location(location_of(run))
+    repository = location.get_repository(origin.repository_origin.repository_name)
+    return repository.asset_graph, repository.repository_snap.metadata or {}
+
+
+def planned_job(
+    instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, keys: frozenset[dg.AssetKey]
+) -> tuple[Any, Any]:
+    """Dagster's job for some of a run's assets, and its plan."""
+    origin = run.remote_job_origin
+    if origin is None:
+        raise dg.DagsterInvariantViolationError(
+            f"Cannot relaunch run {run.run_id}, because it has no job origin. Dagster did not record which"
+            " code location the run's job came from."
+        )
+    location = workspace.get_code_location(location_of(run))
+    job = location.get_job(
+        JobSubsetSelector(
+            location_name=location_of(run),
+            repository_name=origin.repository_origin.repository_name,
+            job_name=run.job_name,
+            op_selection=None,
+            asset_selection=keys,
+            asset_check_selection=_checks(run, keys),
+        )
+    )
+    plan = location.get_execution_plan(
+        job, run.run_config, step_keys_to_execute=None, known_state=None, instance=instance
+    )
+    return job, plan
+
+
+def create_run(
+    instance: dg.DagsterInstance,
+    run: dg.DagsterRun,
+    run_id: str,
+    tags: Mapping[str, str],
+    planned: tuple[Any, Any],
+    graph: Any,
+) -> None:
+    """Create a run that replaces a run, and submit it to nobody yet. `planned` is from `planned_job`."""
+    job, plan = planned
+    root = run.root_run_id or run.run_id
+    # Dagster does not declare the types of its parameters.
+    cast("Any", instance).create_run(
+        job_name=run.job_name,
+        run_id=run_id,
+        run_config=run.run_config,
+        status=dg.DagsterRunStatus.NOT_STARTED,
+        tags={**tags, PARENT_RUN_ID_TAG: run.run_id, ROOT_RUN_ID_TAG: root},
+        root_run_id=root,
+        parent_run_id=run.run_id,
+        step_keys_to_execute=None,
+        execution_plan_snapshot=plan.execution_plan_snapshot,
+        job_snapshot=job.job_snapshot,
+        parent_job_snapshot=job.parent_job_snapshot,
+        asset_selection=job.asset_selection,
+        asset_check_selection=job.asset_check_selection,
+        resolved_op_selection=None,
+        op_selection=None,
+        remote_job_origin=job.get_remote_origin(),
+        job_code_origin=job.get_python_origin(),
+        asset_graph=graph,
+    )
+
+
+def _checks(run: dg.DagsterRun, keys: frozenset[dg.AssetKey]) -> frozenset[dg.AssetCheckKey] | None:
+    """The checks of a part: all checks of its assets (None), or the ones in the run's own selection."""
+    if run.asset_check_selection is None:
+        return None
+    return frozenset(check for check in run.asset_check_selection if check.asset_key in keys)
+
+
+def tell(
+    instance: dg.DagsterInstance,
+    run: dg.DagsterRun,
+    message: str,
+    metadata: Mapping[str, Any],
+    teller: type[object],
+) -> None:
+    """Write an event without an error into a run's log: only for such events the user interface shows the metadata."""
+    instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=teller)
+
+
+def enqueue_again(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
+    """Put a run that was taken out of the queue back into it."""
+    instance.report_dagster_event(dg.DagsterEvent.job_enqueue(run), run_id=run.run_id)
+
+
+def no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
+    """Tags that keep Dagster from starting a refused run again, and that keep the tag's previous value.
+
+    Dagster copies all tags to a re-execution. The re-execution may be permitted, and then gets its retries back.
+    """
+    before = _BEFORE[tag]
+    return {tag: value, before: run.tags.get(before, run.tags.get(tag, ""))}
+
+
+def retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
+    """Tags that give a permitted run its retries back if it re-executes a refused run. Empty for any other run."""
+    usual = {
+        MAX_RETRIES_TAG: str(instance.run_retries_max_retries),
+        RETRY_ON_FAILURE_TAG: str(instance.run_retries_retry_on_asset_or_op_failure).lower(),
+    }
+    return {tag: run.tags[before] or usual[tag] for tag, before in _BEFORE.items() if before in run.tags}
+
+
+def fail(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
+    """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
+    instance.add_run_tags(run.run_id, no_retry_tags(run, MAX_RETRIES_TAG, "0"))
+    current = instance.get_run_by_id(run.run_id)
+    error = SerializableErrorInfo(message, [], _REFUSED)
+    data = JobFailureData(error=error, failure_reason=RunFailureReason.RUN_EXCEPTION)
+    instance.report_run_failed(current or run, message, data)
+
+
+def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
+    """Make the launcher that another one wraps. Dagster's own error names a wrong module, class or setting."""
+    # Every JSON is YAML, which Dagster keeps configuration in.
+    data = ConfigurableClassData(module, class_name, json.dumps(dict(config)))
+    return data.rehydrate(as_type=cast("type[RunLauncher[Any]]", RunLauncher))
+
+
+def oldest_runs(
+    instance: dg.DagsterInstance,
+    statuses: Iterable[dg.DagsterRunStatus],
+    tags: Mapping[str, str],
+    limit: int,
+    cursor: str | None = None,
+) -> Sequence[dg.DagsterRun]:
+    """Runs with one of these statuses and all of these tags, the oldest first."""
+    filters = dg.RunsFilter(statuses=list(statuses), tags=dict(tags))
+    return instance.get_runs(filters, cursor=cursor, limit=limit, ascending=True)
+
+
+def going_runs(instance: dg.DagsterInstance, released: Mapping[str, str], limit: int) -> list[str]:
+    """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
+    beyond = [status for status in OPEN if status != dg.DagsterRunStatus.QUEUED]
+    started = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
+    leaving = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released))
+    return [*started, *instance.get_run_ids(leaving, limit=limit)]
+
+
+def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
+    """The given runs that have ended. Runs that this instance does not know are left out."""
+    wanted = list(run_ids)
+    if not wanted:
+        return []
+    filters = dg.RunsFilter(run_ids=wanted, statuses=list(_OVER))
+    return list(instance.get_runs(filters))
+
+
+def last_event_at(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
+    """When the newest event of a run was reported, in seconds since 1970; 0 if somebody has deleted its events.
+
+    The run's record has a time as well, but PostgreSQL and MySQL keep it in the time zone of their server.
+    """
+    newest = instance.get_records_for_run(run.run_id, limit=1, ascending=False).records
+    return newest[0].event_log_entry.timestamp if newest else 0.0
+
+
+def with_hold(config: RunQueueConfig, key: str, value: str) -> RunQueueConfig:
+    """A queue's configuration by which runs with a tag stay in the queue."""
+    return config._replace(
+        tag_concurrency_limits=_limits_with_hold(config.tag_concurrency_limits, key, value)
+    )
+
+
+def hold_by_settings(instance: dg.DagsterInstance, key: str, value: str) -> None:
+    """Make the instance's settings keep runs with a tag in the queue, too.
+
+    If `concurrency` in dagster.yaml limits tags, Dagster uses these limits instead of those of the queue. It reads them
+    each time after it has asked the queue for its configuration.
+    """
+    runs: dict[str, Any] = instance.get_settings("concurrency").get("runs", {})
+    if _TAG_LIMITS in runs:
+        runs[_TAG_LIMITS] = _limits_with_hold(runs[_TAG_LIMITS], key, value)
+
+
+def _limits_with_hold(
+    limits: Iterable[Mapping[str, Any]] | None, key: str, value: str
+) -> list[Mapping[str, Any]]:
+    hold = {"key": key, "value": value, "limit": 0}
+    return [*(limit for limit in limits or () if limit != hold), hold]
+
+
+def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
+    """Yield each asset that a run's steps output: the step's outermost node, and the asset's key."""
+    wanted = frozenset(plan.step_keys_to_execute)
+    for step in plan.steps:
+        if wanted and step.key not in wanted:
+            continue
+        for output in step.outputs:
+            key = output.properties.asset_key if output.properties is not None else None
+            if key is not None:
+                yield step.node_handle_id.split(".")[0], key

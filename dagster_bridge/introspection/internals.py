@@ -1,0 +1,651 @@
+"""Finds all ops of the definitions, and patches them and Dagster's loading, storing and dbt calls to call the gate.
+
+The gates in Dagster's own functions, and everything of steps and definitions that has no public name.
+
+No public hook of Dagster runs before every step, so the function of each op is replaced in place. `version_check`
+checks that Dagster has the names. Tests fail if a new Dagster uses them differently
+(tests/dagster_bridge/dagster_facts/test_canaries.py). Tested with Dagster 1.12.0 and 1.13.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+import traceback
+from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from importlib.metadata import PackageNotFoundError
+from importlib.metadata import version as installed_version
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final, Protocol, TypeAlias, cast
+
+import dagster as dg
+from dagster._core.definitions.assets.definition.cacheable_assets_definition import CacheableAssetsDefinition
+from dagster._core.definitions.assets.graph.base_asset_graph import BaseAssetGraph
+from dagster._core.definitions.decorators.op_decorator import DecoratedOpFunction
+from dagster._core.definitions.partitions.context import partition_loading_context
+from dagster._core.definitions.target import AutomationTarget
+from dagster._core.definitions.utils import NoValueSentinel
+from dagster._core.errors import DagsterExecutionHandleOutputError, DagsterInvariantViolationError
+from dagster._core.execution.context.system import StepExecutionContext
+from dagster._core.execution.plan import execute_step
+from dagster._core.execution.plan import inputs as plan_inputs
+from dagster._core.execution.plan.utils import op_execution_error_boundary
+from dagster._core.secrets.env_file import get_env_var_dict
+from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
+from dagster._core.storage.mem_io_manager import InMemoryIOManager
+from dagster._core.storage.upath_io_manager import UPathIOManager
+
+from comity.dagster_bridge.introspection.version_check import (
+    ATTACHED,
+    DBT_VERSION,
+    FAILING,
+    IN_CHILD,
+    LOADING,
+    MAPPING,
+    PASSING,
+    REPORTING,
+    RESOLVING,
+    SAYING,
+    STORING,
+)
+from comity.protocol.errors import ConfigError
+
+__all__ = [
+    "AssetGraph",
+    "DagsterInvariantViolationError",
+    "DecoratedOpFunction",
+    "NoValueSentinel",
+    "StepExecutionContext",
+    "partition_loading_context",
+]
+
+AssetGraph: TypeAlias = BaseAssetGraph[Any]
+"""The graph of a running job's assets, or that of a code location as other processes see it."""
+
+Shield: TypeAlias = contextlib.AbstractContextManager[None]
+
+NODES_MAX: Final = 100_000
+"""Ops and graphs of one code location, nested ones included. A definition that contains itself ends here."""
+
+_GATE_MARK: Final = "__comity_gate__"
+
+
+class ComputeGate(Protocol):
+    """Checks a step before its function runs, and looks at the function's results."""
+
+    def reported(self, context: StepExecutionContext, event: object) -> object:
+        """Return what Dagster may see of an event that a function reports. Raises if Dagster may see nothing."""
+        ...
+
+    def failed(self, context: StepExecutionContext, error: BaseException) -> None:
+        """Called when a step has failed, with the error that Dagster shows."""
+        ...
+
+    def check_mappings(self, context: StepExecutionContext) -> None:
+        """Raise if the step's partition mappings could select the wrong partitions of an input."""
+        ...
+
+    def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
+        """Return the command that the step's function runs instead of a command of dbt."""
+        ...
+
+    def enter(self) -> ComputeWatch | None:
+        """Called before the function runs. Raises if it may not run. Returns None if its results are not looked at."""
+        ...
+
+
+class Stores(Protocol):
+    """Looks at everything that passes between the steps with a gate and the stores of the project."""
+
+    def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
+        """Have an IO manager or input manager load an input. Raises if the step may not have the input."""
+        ...
+
+    def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
+        """Return what Dagster's event log may see of an output. The IO manager still gets all its metadata."""
+        ...
+
+    def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+        """Whether `stored` keeps an output by itself, so that no IO manager gets it."""
+        ...
+
+    def before_storing(
+        self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
+    ) -> dg.Output[Any]:
+        """Return what Dagster may store of an output. Raises if it may store nothing."""
+        ...
+
+    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
+        """The context in which the IO manager gets an output, if its errors could show withheld values."""
+        ...
+
+    def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
+        """Called when an output is stored, and before Dagster says so. Raises if Dagster may not say so."""
+        ...
+
+    def left(self, context: StepExecutionContext) -> None:
+        """Called when Dagster has done with an output, also if it could not be stored."""
+        ...
+
+
+class ComputeWatch(Protocol):
+    """Looks at each result of a governed step before Dagster sees it."""
+
+    def look(self, result: object) -> object:
+        """Return what Dagster may see of a result. Raises if it may see nothing."""
+        ...
+
+
+def current_step() -> StepExecutionContext | None:
+    """The step that this thread executes; None outside of a run, for example in a test of an asset's function."""
+    try:
+        context = dg.OpExecutionContext.get()
+    except DagsterInvariantViolationError:
+        return None
+    return context.get_step_execution_context()
+
+
+def is_step_process() -> bool:
+    """Whether Dagster's default executor has started this process for one step. If in doubt, it has not."""
+    functions = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return IN_CHILD in functions
+
+
+def variables_in(folder: Path) -> dict[str, str]:
+    """The environment variables that `dagster dev` reads from the `.env` of a folder."""
+    return get_env_var_dict(str(folder))
+
+
+def pickling_manager(folder: Path) -> dg.IOManager:
+    """Dagster's own IO manager for values in files below a folder.
+
+    The public way to make it, from `dg.FilesystemIOManager`, needs a context that brings a Dagster instance of its own.
+    """
+    return PickledObjectFilesystemIOManager(base_dir=str(folder))  # type: ignore[no-untyped-call]
+
+
+def location_of(run: dg.DagsterRun) -> str:
+    """The code location that a run was started from; empty if the run was started within a process."""
+    origin = run.remote_job_origin
+    return origin.repository_origin.code_location_origin.location_name if origin is not None else ""
+
+
+def evaluation_of(context: StepExecutionContext, result: dg.AssetCheckResult) -> dg.AssetCheckEvaluation:
+    """Return a result with the asset and the name of its check, whether the run selects that check or not.
+
+    Raises:
+        dagster.DagsterInvariantViolationError: the result belongs to no check of this step's definition.
+    """
+    specs = _check_specs(context)
+    named: dict[dg.AssetKey, set[str]] = {}
+    for key in specs:
+        named.setdefault(key.asset_key, set()).add(key.name)
+    check = result.resolve_target_check_key(named)
+    return dg.AssetCheckEvaluation(check.asset_key, check.name, result.passed, severity=result.severity)
+
+
+def is_blocking(context: StepExecutionContext, evaluation: dg.AssetCheckEvaluation) -> bool:
+    """Whether an evaluation, or the definition of its check, says that the check blocks downstream assets."""
+    spec = _check_specs(context).get(dg.AssetCheckKey(evaluation.asset_key, evaluation.check_name))
+    return bool(evaluation.blocking) or (spec is not None and spec.blocking)
+
+
+def _check_specs(context: StepExecutionContext) -> dict[dg.AssetCheckKey, dg.AssetCheckSpec]:
+    assets_def = context.assets_def
+    specs = assets_def.node_check_specs_by_output_name.values() if assets_def is not None else ()
+    return {spec.key: spec for spec in specs}
+
+
+def drop_attached(context: StepExecutionContext) -> list[str]:
+    """Remove the metadata that were added to assets through a step's context. Returns their keys.
+
+    Dagster merges the metadata that were added to outputs into each output.
+    """
+    accumulator = getattr(context, ATTACHED)
+    entries: Mapping[Any, Mapping[str, object]] = accumulator.per_output_metadata
+    of_outputs = {handle: added for handle, added in entries.items() if not hasattr(handle, "asset_key")}
+    setattr(context, ATTACHED, type(accumulator)(per_output_metadata=of_outputs))
+    return [key for handle, added in entries.items() if handle not in of_outputs for key in added]
+
+
+@contextlib.contextmanager
+def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> Generator[None]:
+    """Give an IO manager the metadata of an output, and keep them out of the event log if it repeats them."""
+    untyped: Any = context
+    plain = untyped.get_output_context
+
+    def is_repeated(key: str, value: Any) -> bool:
+        # Equal numbers under another key are chance, and the bridge says its own entries by itself.
+        is_number = isinstance(getattr(value, "value", None), (int, float))
+        return not key.startswith("comity/") and (
+            metadata.get(key) == value or (not is_number and value in metadata.values())
+        )
+
+    def with_metadata(handle: Any, _: object = None) -> Any:
+        storing = plain(handle, metadata)
+        consume = storing.consume_logged_metadata
+        storing.consume_logged_metadata = lambda: {
+            k: value for k, value in consume().items() if not is_repeated(k, value)
+        }
+        return storing
+
+    untyped.get_output_context = with_metadata
+    try:
+        yield
+    finally:
+        del untyped.get_output_context
+
+
+@contextlib.contextmanager
+def _shielded(context: StepExecutionContext, shield: Shield | None) -> Generator[None]:
+    """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
+    if shield is None:
+        yield
+        return
+    untyped: Any = context
+    plain = untyped.get_io_manager
+
+    def handle_output(handle: Any, storing: dg.OutputContext, value: object) -> Iterator[Any]:
+        with shield:
+            events = plain(handle).handle_output(storing, value)
+            yield from events if inspect.isgenerator(events) else filter(None, [events])
+
+    def shielded(handle: Any) -> object:
+        return SimpleNamespace(handle_output=functools.partial(handle_output, handle))
+
+    untyped.get_io_manager = shielded
+    try:
+        yield
+    finally:
+        del untyped.get_io_manager
+
+
+def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.AbstractContextManager[None]:
+    """Treat errors as those of an IO manager, so that the step's retry policy sees them."""
+    step, text = context.step.key, f"Error occurred while handling output {output_name!r}:"
+    return op_execution_error_boundary(
+        DagsterExecutionHandleOutputError, lambda: text, context, step_key=step, output_name=output_name
+    )
+
+
+def add_partition_metadata(
+    context: StepExecutionContext, key: dg.AssetKey, by_partition: Mapping[str, Mapping[str, object]]
+) -> None:
+    """Add metadata to the materialization of each partition, or of the whole asset if the partition is empty.
+
+    Dagster's own `add_asset_metadata` does the same, but lists all partitions of the run again for each of them.
+    """
+    accumulator = getattr(context, ATTACHED)
+    for partition, metadata in by_partition.items():
+        accumulator = accumulator.with_additional_asset_metadata(key, partition or None, metadata)
+    setattr(context, ATTACHED, accumulator)
+
+
+def reports_values(kind: dg.DagsterType) -> bool:
+    """Whether a type has a custom check function. Such a function's text about a value goes to the event log."""
+    is_custom = type(kind) is dg.DagsterType or not type(kind).__module__.startswith("dagster.")
+    return is_custom or any(reports_values(inner) for inner in kind.inner_types)
+
+
+def function_of(op: dg.OpDefinition) -> Callable[..., Any]:
+    """The function that an op calls, with its gate if it has one."""
+    function: Any = op.compute_fn
+    return function.decorated_fn if isinstance(function, DecoratedOpFunction) else function
+
+
+def gate_of(op: dg.OpDefinition) -> ComputeGate | None:
+    return cast("ComputeGate | None", getattr(function_of(op), _GATE_MARK, None))
+
+
+def keeps_by_run(manager: object) -> bool:
+    """Whether an IO manager keeps values that are no assets by run, so that no run replaces those of another one."""
+    return isinstance(manager, (UPathIOManager, InMemoryIOManager))
+
+
+def ops_of(definitions: dg.Definitions) -> Iterator[dg.OpDefinition]:
+    """Every op that a run of these definitions can execute, each once.
+
+    Raises:
+        ConfigError: an asset is built only when the definitions are loaded, so it cannot get a gate.
+    """
+    seen: dict[int, object] = {}
+    pending: list[object] = [*_assets_of(definitions), *_jobs_of(definitions)]
+    while pending:
+        node = pending.pop()
+        if id(node) in seen:
+            continue
+        seen[id(node)] = node
+        if len(seen) > NODES_MAX:
+            raise ConfigError(f"This code location exceeds the limit of {NODES_MAX} ops and graphs.")
+        if isinstance(node, dg.OpDefinition):
+            yield node
+        elif isinstance(node, dg.GraphDefinition):
+            pending.extend(node.node_defs)
+        elif isinstance(node, dg.JobDefinition):
+            pending.append(node.graph)
+        elif isinstance(node, dg.AssetsDefinition):
+            if node.is_executable:
+                pending.append(node.node_def)
+        elif isinstance(node, CacheableAssetsDefinition):
+            raise ConfigError(
+                "Comity cannot govern a CacheableAssetsDefinition. Pass the assets that it builds instead."
+            )
+
+
+def assets_defs_of(definitions: dg.Definitions) -> Iterator[dg.AssetsDefinition]:
+    """The assets that these definitions can make."""
+    for asset in _assets_of(definitions):
+        if isinstance(asset, dg.AssetsDefinition) and asset.is_executable:
+            yield asset
+
+
+def observed_sources(definitions: dg.Definitions) -> Iterator[dg.SourceAsset]:
+    """Source assets with an observation function, which Dagster turns into an op later."""
+    for asset in _assets_of(definitions):
+        if isinstance(asset, dg.SourceAsset) and asset.observe_fn is not None:
+            yield asset
+
+
+def _assets_of(definitions: dg.Definitions) -> Iterator[object]:
+    yield from definitions.assets or ()
+    yield from definitions.asset_checks or ()
+    for target in _targets_of(definitions):
+        yield from target.assets_defs
+
+
+def _jobs_of(definitions: dg.Definitions) -> Iterator[object]:
+    yield from definitions.jobs or ()
+    for target in _targets_of(definitions):
+        yield target.resolvable_to_job
+
+
+def _targets_of(definitions: dg.Definitions) -> Iterator[AutomationTarget]:
+    """Yield the targets of schedules and sensors. A target may be a job that the definitions list nowhere else."""
+    for schedule in definitions.schedules or ():
+        if isinstance(schedule, dg.ScheduleDefinition):
+            yield schedule.target
+        else:
+            yield AutomationTarget(schedule.job)
+    for sensor in definitions.sensors or ():
+        yield from sensor.targets
+
+
+def place_gate(op: dg.OpDefinition, gate: ComputeGate) -> None:
+    """Put a gate before an op's function, in place: every reference to the op is governed then.
+
+    The replacement is of the same kind (function, generator, coroutine, asynchronous generator) and has the
+    same signature. So Dagster treats it as before, and a test can still call an asset's function directly.
+    """
+    function = op.compute_fn
+    if isinstance(function, DecoratedOpFunction):
+        # _replace keeps the subclass: it decides whether the function takes a context.
+        governed: Any = function._replace(decorated_fn=_gated(function.decorated_fn, gate))
+    else:
+        governed = _gated_compute(function, gate)
+    op._compute_fn = governed  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def remove_gate(op: dg.OpDefinition) -> None:
+    """Give an op the function back that it had before `place_gate`, if it has a gate."""
+    if gate_of(op) is None:
+        return
+    function: Any = op.compute_fn
+    decorated = isinstance(function, DecoratedOpFunction)
+    gated: Any = function_of(op)
+    before: Any = function._replace(decorated_fn=gated.__wrapped__) if decorated else gated.__wrapped__
+    op._compute_fn = before  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Put the decorated function around one of Dagster's, once per process. It gets Dagster's function first."""
+
+    def place(governed: Callable[..., Any]) -> None:
+        before: Any = getattr(owner, name)
+        if hasattr(before, _GATE_MARK):
+            return
+
+        @functools.wraps(before)
+        def replaced(*args: Any, **others: Any) -> Any:
+            return governed(before, *args, **others)
+
+        setattr(replaced, _GATE_MARK, True)
+        setattr(owner, name, replaced)
+
+    return place
+
+
+def place_step_gates(stores: Stores) -> None:
+    """Let the gate of a step look at what the step loads, stores and reports, and at how it fails.
+
+    The managers are known only when a run resolves its resources, and each can be of any class. Dagster loads every
+    input in one place, and stores every output in one place. Steps without a gate are not looked at.
+    """
+
+    @around(plan_inputs, LOADING)
+    def load(load: Any, manager: Any, context: dg.InputContext) -> Any:
+        gate = gate_of(context.step_context.op_def)
+        return load(manager if gate is None else _GatedManager(stores, gate, manager), context)
+
+    @around(execute_step, PASSING)
+    def pass_on(pass_on: Any, context: StepExecutionContext, output: Any) -> Iterator[Any]:
+        gate = gate_of(context.op_def)
+        bare = output if gate is None else stores.for_log(gate, context, output)
+        with contextlib.nullcontext() if bare is output else _for_manager(context, output.metadata):
+            yield from pass_on(context, bare)
+
+    @around(execute_step, STORING)
+    def store(
+        store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
+    ) -> Iterator[Any]:
+        gate = gate_of(context.op_def)
+        untyped: Any = context
+        try:
+            if gate is not None and stores.keeps(context, output):
+                yield from getattr(execute_step, SAYING)(
+                    step_context=context,
+                    output_context=untyped.get_output_context(handle, output.metadata),
+                    output=output,
+                    output_def=context.op_def.output_def_named(handle.output_name),
+                    manager_metadata={},
+                )
+            else:
+                output = output if gate is None else stores.before_storing(gate, context, output)
+                with _shielded(context, stores.shield(context, output)):
+                    yield from store(context, handle, output)
+        finally:
+            stores.left(context)
+
+    @around(execute_step, SAYING)
+    def say(say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any) -> Iterator[Any]:
+        gate = gate_of(step_context.op_def)
+        if gate is not None:
+            stores.stored(gate, output_context, output)
+        yield from say(step_context=step_context, output_context=output_context, output=output, **others)
+
+    @around(dg.OpExecutionContext, REPORTING)
+    def report(report: Any, reporting: dg.OpExecutionContext, event: Any) -> None:
+        context = reporting.get_step_execution_context()
+        gate = gate_of(context.op_def)
+        if isinstance(event, dg.AssetCheckEvaluation):
+            gate = gate or _observation_gate_of(context.op_def)
+        report(reporting, event if gate is None else gate.reported(context, event))
+
+    @around(StepExecutionContext, FAILING)
+    def fail(fail: Any, context: StepExecutionContext, exception: BaseException) -> None:
+        gate = gate_of(context.op_def)
+        if gate is not None:
+            # A retry policy wraps the error that it has repeated too often.
+            wrapped = isinstance(exception, dg.RetryRequested)
+            gate.failed(context, (exception.__cause__ if wrapped else None) or exception)
+        fail(context, exception)
+
+
+def place_mapping_gate() -> None:
+    """Let a step's gate check the partition mappings before Dagster applies them."""
+
+    @around(StepExecutionContext, MAPPING)
+    def map_inputs(map_inputs: Any, context: StepExecutionContext) -> None:
+        if (gate := gate_of(context.op_def)) is not None:
+            gate.check_mappings(context)
+        map_inputs(context)
+
+
+def place_asset_filter(select: Callable[[Sequence[Any]], Sequence[Any]]) -> None:
+    """Filter the assets of a code location when Dagster resolves its definitions."""
+    from dagster._core.definitions import definitions_class
+
+    @around(definitions_class, RESOLVING)
+    def resolve(resolve: Any, *, assets: Any = None, **others: Any) -> Any:
+        return resolve(assets=select(list(assets or ())), **others)
+
+
+def place_dbt_gate() -> None:
+    """Let the gate of a step choose the command that runs dbt, once per process, if `dagster-dbt` is imported."""
+    if "dagster_dbt" not in sys.modules:
+        return
+    from dagster_dbt import DbtCliResource
+    from dagster_dbt.core.dbt_cli_invocation import DbtCliInvocation
+    from packaging.version import Version
+
+    run: Any = DbtCliInvocation.run
+    if hasattr(run, _GATE_MARK):
+        return
+
+    @functools.wraps(run.__func__)
+    def governed(cls: Any, args: Sequence[str], **others: Any) -> Any:
+        return run.__func__(cls, _governed_command(args), **others)
+
+    setattr(governed, _GATE_MARK, True)
+    invocation: Any = DbtCliInvocation
+    replaced: Any = governed
+    invocation.run = classmethod(replaced)
+
+    resource: Any = DbtCliResource
+    original = inspect.getattr_static(resource, DBT_VERSION)
+
+    def version(self: Any) -> Any:
+        """The gate runs the dbt of this environment. Starting it to ask for its version takes seconds."""
+        if _governed_command(["dbt"]) != ["dbt"]:
+            with contextlib.suppress(PackageNotFoundError):
+                return Version(installed_version("dbt-core"))
+        return original.__get__(self, type(self))
+
+    setattr(resource, DBT_VERSION, property(version))
+
+
+def _governed_command(command: Sequence[str]) -> Sequence[str]:
+    """The command that the current step runs instead of a command of dbt. Without a gate, it is the same command."""
+    context = current_step()
+    gate = gate_of(context.op_def) if context is not None else None
+    return command if context is None or gate is None else gate.runs_dbt(context, command)
+
+
+@dataclass(frozen=True, slots=True)
+class _GatedManager:
+    """A manager as Dagster sees it, if the step that reads has a gate."""
+
+    stores: Stores
+    gate: ComputeGate
+    manager: Any
+
+    def load_input(self, context: dg.InputContext) -> object:
+        return self.stores.load(self.gate, self.manager, context)
+
+
+def place_observation_gate(source: dg.SourceAsset, gate: ComputeGate) -> None:
+    """Put a gate before the function that observes a source asset."""
+    if source.observe_fn is not None and not hasattr(source.observe_fn, _GATE_MARK):
+        source.observe_fn = _gated(source.observe_fn, gate)
+
+
+def _observation_gate_of(op: dg.OpDefinition) -> ComputeGate | None:
+    """The gate of a source asset, if Dagster has made this op around the function that observes it."""
+    function = function_of(op)
+    if getattr(function, "__module__", "") != dg.SourceAsset.__module__:
+        return None
+    enclosed = inspect.getclosurevars(function).nonlocals
+    return cast("ComputeGate | None", getattr(enclosed.get("observe_fn"), _GATE_MARK, None))
+
+
+def _gated_compute(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+    """For an op made without a decorator: Dagster iterates what the function returns."""
+
+    @functools.wraps(function)
+    def governed(context: Any, inputs: Any) -> Any:
+        watch = gate.enter()
+        results = function(context, inputs)
+        if watch is None or results is None:
+            return results
+        return _watched_async(results, watch) if inspect.isasyncgen(results) else _watched(results, watch)
+
+    setattr(governed, _GATE_MARK, gate)
+    return governed
+
+
+def _gated(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+    governed = _wrapper_of_same_kind(function, gate)
+    setattr(governed, _GATE_MARK, gate)
+    return governed
+
+
+def _wrapper_of_same_kind(function: Callable[..., Any], gate: ComputeGate) -> Callable[..., Any]:
+    if inspect.isasyncgenfunction(function):
+
+        @functools.wraps(function)
+        async def governed_async_generator(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            watch = gate.enter()
+            async for result in function(*args, **kwargs):
+                yield result if watch is None else watch.look(result)
+
+        return governed_async_generator
+    if inspect.iscoroutinefunction(function):
+
+        @functools.wraps(function)
+        async def governed_coroutine(*args: Any, **kwargs: Any) -> Any:
+            watch = gate.enter()
+            return _looked_at(await function(*args, **kwargs), watch)
+
+        return governed_coroutine
+    if inspect.isgeneratorfunction(function):
+
+        @functools.wraps(function)
+        def governed_generator(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            watch = gate.enter()
+            results = function(*args, **kwargs)
+            yield from results if watch is None else _watched(results, watch)
+
+        return governed_generator
+
+    @functools.wraps(function)
+    def governed_function(*args: Any, **kwargs: Any) -> Any:
+        watch = gate.enter()
+        result = function(*args, **kwargs)
+        if watch is not None and inspect.isgenerator(result):
+            return _watched(result, watch)
+        return _looked_at(result, watch)
+
+    return governed_function
+
+
+def _looked_at(result: object, watch: ComputeWatch | None) -> object:
+    """Pass the return value of a function to the watch, and return what Dagster may see of it."""
+    if watch is None:
+        return result
+    # Dagster's own results are named tuples. Only a plain tuple stands for several outputs.
+    if type(result) is tuple:
+        return tuple(watch.look(output) for output in cast("tuple[object, ...]", result))
+    return watch.look(result)
+
+
+def _watched(results: Iterable[Any], watch: ComputeWatch) -> Iterator[Any]:
+    for result in results:
+        yield watch.look(result)
+
+
+async def _watched_async(results: AsyncIterator[Any], watch: ComputeWatch) -> AsyncIterator[Any]:
+    async for result in results:
+        yield watch.look(result)

@@ -1,0 +1,126 @@
+"""Reads the table and write mode from the IO managers of dagster-deltalake, dagster-iceberg and dagster-polars."""
+
+# ruff: noqa: SLF001  # Dagster has no public way to look at what an IO manager keeps
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.project_io_managers import (
+    files_of,
+    is_database,
+    loading_context,
+    of_partition,
+)
+
+if TYPE_CHECKING:
+    from comity.steps.lakes.partitions import Where
+    from comity.steps.lakes.snapshot import Lake
+    from comity.steps.lakes.writing import Mode
+
+_DELTA: Final = "DeltaLakeDbClient"
+_ICEBERG: Final = "IcebergDbClient"
+_POLARS: Final = "PolarsDeltaIOManager"
+_REBUILD: Final = {
+    _DELTA: '{"mode": "overwrite", "overwrite_schema": True}',
+    _POLARS: '{"mode": "overwrite", "delta_write_options": {"schema_mode": "overwrite"}}',
+    _ICEBERG: '{"write_mode": "overwrite"}',
+}
+"""By the class of an IO manager or of its client: how it replaces a table."""
+
+
+def lake_kind(manager: Any) -> str:
+    """The kind of an IO manager that keeps lake tables; empty for any other."""
+    writer = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else manager
+    return next((base.__name__ for base in writer.__class__.__mro__ if base.__name__ in _REBUILD), "")
+
+
+def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
+    """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
+    if not (kind := lake_kind(manager)):
+        return None
+    from comity.steps.lakes.delta import delta_at
+    from comity.steps.lakes.iceberg import iceberg_in
+
+    is_input = isinstance(context, dg.InputContext)
+    loading: Any = of_partition(context, partition) if is_input else loading_context(context, None, partition)
+    where = _where(manager, loading, partition)
+    if kind == _POLARS:
+        path = (files_of(manager, loading) or {})[partition]
+        # A reader can ask for an earlier version, which may hold withheld values.
+        version = (context.definition_metadata or {}).get("version") if is_input else None
+        version = manager.version if is_input and version is None else version
+        return delta_at(str(path), manager.storage_options, where, None if version is None else int(version))
+    table = manager._get_table_slice(loading, loading.upstream_output)
+    with manager._db_client.connect(loading, table) as connection:
+        if kind == _ICEBERG:
+            return iceberg_in(connection, f"{table.schema}.{table.table}", where)
+        return delta_at(connection.table_uri, connection.storage_options, where)
+
+
+def partition_of(manager: Any, context: Any, partition: str) -> Where:
+    """The rows of a partition that an IO manager writes, also if it has no table yet."""
+    return _where(manager, loading_context(context, None, partition), partition)
+
+
+def _where(manager: Any, loading: Any, partition: str) -> Where:
+    if lake_kind(manager) == _POLARS:
+        is_shared = partition and _entries(loading.upstream_output.definition_metadata).get("partition_by")
+        return (
+            {name: keys[0] for name, _, keys in manager.get_partition_filters(loading)} if is_shared else {}
+        )
+    table = manager._get_table_slice(loading, loading.upstream_output)
+    return {part.partition_expr: _key_or_window(part.partitions) for part in table.partition_dimensions or ()}
+
+
+def _key_or_window(keys: Any) -> Any:
+    is_window = isinstance(keys, dg.TimeWindow)
+    return (keys.start.replace(tzinfo=None), keys.end.replace(tzinfo=None)) if is_window else str(keys[0])
+
+
+def mode_of(manager: Any, context: Any) -> Mode:
+    """The way in which an IO manager for lake tables will write an output."""
+    from comity.steps.lakes.writing import DROP_FIRST, Mode
+
+    kind = lake_kind(manager)
+    early, config = _entries(context.definition_metadata), _entries(context.resource_config)
+    partition_setting = "partition_by" if kind == _POLARS else "partition_expr"
+    by = early.get(partition_setting) if context.has_asset_partitions else None
+    columns: Any = [by] if isinstance(by, str) else list(_entries(by).values())
+    keys: Any = ()
+    if kind == _ICEBERG:
+        late = _entries(context.output_metadata)
+        mode, new_schema = _plain(late.get("write_mode") or early.get("write_mode")), False
+        for options in (
+            _entries(source.get("upsert_options")) for source in (early, late) if mode == "upsert"
+        ):
+            keys = options.get("join_cols", keys)
+    elif kind == _DELTA:
+        mode = _plain(early.get("mode") or config.get("mode"))
+        new_schema = bool(early.get("overwrite_schema") or config.get("overwrite_schema"))
+    else:
+        mode, options = _plain(early.get("mode") or manager.mode), _entries(early.get("delta_write_options"))
+        new_schema = (
+            _plain(getattr(manager, "schema_mode", None) or options.get("schema_mode")) == "overwrite"
+        )
+        # A predicate of the user replaces only some rows.
+        mode = "append" if options.get("predicate") and not columns else mode
+    keeps_rows = mode not in (None, "overwrite")
+    replaces_schema = new_schema and not keeps_rows and not columns
+    rebuild = (
+        "To rebuild the table without its existing rows, materialize it once with the metadata"
+        f" {_REBUILD[kind]}."
+    )
+    retype = DROP_FIRST if kind == _ICEBERG or columns else rebuild
+    return Mode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
+
+
+def _plain(value: Any) -> Any:
+    """A setting without the enum or the metadata value around it."""
+    return getattr(value, "value", value)
+
+
+def _entries(settings: Any) -> dict[str, Any]:
+    return dict(_plain(settings) or ())

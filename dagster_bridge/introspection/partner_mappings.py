@@ -1,0 +1,156 @@
+"""Rejects partition mappings that could silently load the wrong partitions of a partner's asset.
+
+If a writer does not report its partitioning, `partner_assets` declares the existing keys as static partitions. Dagster
+then matches partitions by key, so the month `2024-02-01` would load only the day `2024-02-01`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import ASSET_KEY, is_partners, name_of
+from comity.dagster_bridge.introspection.partitionings import list_dimensions
+from comity.node.client.problems import first_of
+from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.partitioning import KEY_SEPARATOR
+
+if TYPE_CHECKING:
+    from comity.dagster_bridge.introspection.internals import AssetGraph
+
+PARTITIONING: Final = "comity/partitioning"
+"""Metadata on a partner's asset. `unknown` if the partner doesn't report how the asset is partitioned, or `truncated`
+if some partition keys are also missing."""
+UNKNOWN: Final = "unknown"
+TRUNCATED: Final = "truncated"
+_STRUCTURED_MAPPINGS: Final = (dg.TimeWindowPartitionMapping, dg.MultiPartitionMapping)
+
+
+def has_unknown_partitioning(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    """Return whether an asset's partitions are merely the keys that `partner_assets` found."""
+    if not graph.has(key) or PARTITIONING not in graph.get(key).metadata:
+        return False
+    return isinstance(graph.get(key).partitions_def, dg.StaticPartitionsDefinition)
+
+
+def require_safe_mappings(
+    graph: AssetGraph, outputs: Iterable[dg.AssetKey], partitions: Collection[str]
+) -> None:
+    """Raise `ConfigError` if it is unclear which partitions of a partner's asset these outputs have to read."""
+    for child in outputs:
+        for parent in graph.get(child).parent_keys:
+            if problem := _explain_unsafe_mapping(graph, child, parent, partitions):
+                metadata = {ASSET_KEY: name_of(graph, parent)}
+                raise ConfigError(
+                    f"{child.to_user_string()} cannot read {parent.to_user_string()}: {problem}. To declare"
+                    " the partitioning yourself, add this to your assets:"
+                    f" dg.AssetSpec({list(parent.path)!r}, partitions_def=..., metadata={metadata!r})"
+                )
+
+
+def is_partitioned_partner_asset(graph: AssetGraph, key: dg.AssetKey) -> bool:
+    return (
+        graph.has(key) and is_partners(graph.get(key).metadata) and graph.get(key).partitions_def is not None
+    )
+
+
+def _explain_unsafe_mapping(
+    graph: AssetGraph, child: dg.AssetKey, parent: dg.AssetKey, partitions: Collection[str]
+) -> str:
+    if not is_partitioned_partner_asset(graph, parent):
+        return ""
+    if has_unknown_partitioning(graph, parent):
+        problem = _find_problem(graph, child, parent, partitions)
+        return problem and (
+            f"{problem}. The partner asset's partitioning is unknown. A partner reports it only if they"
+            " share the asset with you, write it with Dagster, and run Comity 0.6.0 or later"
+        )
+    reader, source = graph.get(child).partitions_def, graph.get(parent).partitions_def
+    if reader is None or source is None or len(list_dimensions(reader)) == len(list_dimensions(source)):
+        return ""
+    is_matched_by_key = isinstance(graph.get_partition_mapping(child, parent), dg.IdentityPartitionMapping)
+    has_keys = isinstance(source, dg.StaticPartitionsDefinition) and all(
+        map(source.has_partition_key, partitions)
+    )
+    if is_matched_by_key and not has_keys:
+        return (
+            "Dagster found no partition dimension that the two assets have in common. A partner's dynamic"
+            " partitions appear as static partitions in your project"
+        )
+    return ""
+
+
+def _find_problem(
+    graph: AssetGraph, child: dg.AssetKey, parent: dg.AssetKey, partitions: Collection[str]
+) -> str:
+    reader, source = graph.get(child), graph.get(parent)
+    mapping = graph.get_partition_mapping(child, parent)
+    keys: Sequence[str] = (
+        source.partitions_def.get_partition_keys() if source.partitions_def is not None else []
+    )
+    is_multi = isinstance(reader.partitions_def, dg.MultiPartitionsDefinition)
+    needs_dimensions = isinstance(mapping, dg.MultiToSingleDimensionPartitionMapping) and not is_multi
+    if needs_dimensions or isinstance(mapping, _STRUCTURED_MAPPINGS):
+        return f"{type(mapping).__name__} requires the time windows or dimensions of the upstream partitions"
+    marker = source.metadata[PARTITIONING]
+    if isinstance(mapping, dg.AllPartitionMapping) and getattr(marker, "value", marker) == TRUNCATED:
+        return f"it depends on all upstream partitions, but only {len(keys):,} of them could be listed"
+    if isinstance(mapping, dg.LastPartitionMapping) and not _are_sortable(keys):
+        return "the order of the upstream partitions is unknown, so the last one cannot be determined"
+    if not isinstance(mapping, dg.IdentityPartitionMapping) or reader.partitions_def is None:
+        return ""
+    if parent not in reader.partition_mappings and not _have_same_windows(keys, reader.partitions_def):
+        return (
+            f"the upstream partitions ({first_of(keys)}) may cover different time periods than the"
+            " downstream partitions"
+        )
+    missing = sorted(set(partitions).difference(keys))
+    return (
+        f"the upstream asset has no partition {first_of(missing)} (available: {first_of(keys)})"
+        if missing
+        else ""
+    )
+
+
+def _are_sortable(keys: Sequence[str]) -> bool:
+    """Return whether the keys sort chronologically as text, as ISO dates do."""
+    return len(keys) == 1 or all(key[:4].isdecimal() and len(key) == len(keys[0]) for key in keys)
+
+
+def _have_same_windows(keys: Sequence[str], definition: dg.PartitionsDefinition[Any]) -> bool:
+    """Return whether a writer's keys are consistent with each time dimension of the reader's definition."""
+    dimensions = list(list_dimensions(definition).values())
+    split_keys = [key.split(KEY_SEPARATOR, len(dimensions) - 1) for key in keys]
+    if any(len(parts) != len(dimensions) for parts in split_keys):
+        return False
+    return all(
+        _match_windows({parts[index] for parts in split_keys}, dimension)
+        for index, dimension in enumerate(dimensions)
+        if isinstance(dimension, dg.TimeWindowPartitionsDefinition)
+    )
+
+
+def _match_windows(keys: Collection[str], definition: dg.TimeWindowPartitionsDefinition) -> bool:
+    try:
+        windows = {key: definition.time_window_for_partition_key(key) for key in keys}
+    except ValueError:
+        return False
+    if all(_is_indivisible(window.start, window.end, definition.fmt) for window in windows.values()):
+        return True
+    # A key can have a suffix that tells apart the two hours at the end of daylight saving time.
+    if not all(key.startswith(window.start.strftime(definition.fmt)) for key, window in windows.items()):
+        return False
+    # One key proves nothing for long windows: a daily asset may so far have only the first day of a month.
+    return len(keys) > 1 or all(
+        window.end - window.start <= timedelta(hours=1) for window in windows.values()
+    )
+
+
+def _is_indivisible(start: datetime, end: datetime, key_format: str) -> bool:
+    """Return whether no shorter window could have a key of its own in this format, as for a day in `%Y-%m-%d`."""
+    # A day that begins at an offset, such as 06:00, touches two dates.
+    probe = start.replace(hour=0, minute=0) if end - start == timedelta(days=1) else start
+    return probe.strftime(key_format) == (probe + (end - start) - timedelta(seconds=1)).strftime(key_format)

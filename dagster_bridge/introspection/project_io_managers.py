@@ -1,0 +1,518 @@
+"""Finds the files, values and table columns of a project's IO managers, and puts database writes in a transaction.
+
+Dagster gives an IO manager one context for all partitions. Each partition has a record of its own, so the contexts here
+are for one partition.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import gc
+import importlib
+import re
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeAlias, cast
+
+import dagster as dg
+from dagster._core.execution.plan.outputs import StepOutputHandle
+from dagster._core.storage.asset_value_loader import AssetValueLoader
+from dagster._core.storage.db_io_manager import DbIOManager
+from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
+from dagster._core.storage.upath_io_manager import UPathIOManager
+
+from comity.dagster_bridge.introspection.internals import (
+    DagsterInvariantViolationError,
+    StepExecutionContext,
+    current_step,
+    partition_loading_context,
+    pickling_manager,
+)
+from comity.dagster_bridge.introspection.step_facts import named_inputs
+from comity.protocol.serialization.identifiers import sha256
+from comity.steps.project_stores.stored_content import KeptTable
+from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
+from comity.steps.tables.open_file import AnyPath
+
+_QUERY_METHODS: Final = ("execute", "cursor", "query")
+"""In this order: DuckDB and SQLAlchemy, DB-API, BigQuery."""
+_CATALOGUES: Final = (
+    "information_schema.columns WHERE lower(table_schema) = lower('{schema}') AND lower(table_name) = lower('{table}')",
+    "`{database}.{schema}`.INFORMATION_SCHEMA.COLUMNS WHERE lower(table_name) = lower('{table}')",
+    "(SELECT name column_name, iif(\"notnull\", 'NO', 'YES') is_nullable FROM pragma_table_info('{table}'))",
+)
+"""The lists of the columns of a table: in most databases, in BigQuery, and in SQLite."""
+_BY_POSITION: Final = (".csv", ".tsv")
+"""Files in which the cells of an added row belong to columns by their position."""
+_ERROR_CHARS: Final = 300
+"""Most characters of a database's own error that a message repeats."""
+_SERVER: Final = ("account", "host", "port", "project")
+"""Settings that name the server of a database. No secret is among them."""
+VERSIONS_MAX: Final = 100
+"""Newest versions that are searched for one of production. The others are those of previews."""
+
+
+def partitions_in(context: dg.InputContext | dg.OutputContext) -> tuple[str, ...]:
+    """The partitions that a context is for; one empty name if the asset has none."""
+    return tuple(map(str, context.asset_partition_keys)) if context.has_asset_partitions else ("",)
+
+
+def of_partition(context: dg.InputContext, partition: str) -> dg.InputContext:
+    """The context for one partition, without metadata that select a part of the table."""
+    loading: Any = copy.copy(context)
+    loading._definition_metadata = {}
+    loading._resources_cm = None
+    if partition:
+        loading._asset_partitions_subset = _subset_of(context, partition)
+    return cast("dg.InputContext", loading)
+
+
+def for_partition(context: dg.InputContext, partition: str, metadata: Mapping[str, Any]) -> dg.InputContext:
+    """The context in which another partition is loaded outside of a run. Dagster would make two instances for it."""
+    clone: Any = copy.copy(context)
+    clone._resources_cm = None
+    clone._definition_metadata, clone._partition_key = metadata, partition
+    definition = clone._asset_partitions_def
+    with partition_loading_context(dynamic_partitions_store=context.instance):
+        keys = dg.PartitionKeyRange(partition, partition)
+        clone._asset_partitions_subset = definition.empty_subset().with_partition_key_range(definition, keys)
+    return cast("dg.InputContext", clone)
+
+
+def loading_context(context: dg.OutputContext, value: object, partition: str) -> dg.InputContext:
+    """The context in which an IO manager loads what it has just stored, as a value of the same type."""
+    storing: Any = context
+    partitioned = storing.asset_partitions_def if partition else None
+    return dg.InputContext(
+        name=context.name,
+        job_name=storing.job_name,
+        op_def=storing.op_def,
+        upstream_output=context,
+        dagster_type=dg.PythonObjectDagsterType(_public_class(type(value))),
+        log_manager=storing.log,
+        resource_config=storing.resource_config,
+        resources=storing.resources,
+        step_context=storing.step_context,
+        asset_key=context.asset_key,
+        partition_key=partition or None,
+        asset_partitions_subset=_subset_of(context, partition) if partition else None,
+        asset_partitions_def=partitioned,
+        instance=storing.step_context.instance,
+    )
+
+
+def _public_class(kind: type) -> type:
+    """The class by which an annotation names a value. Spark's frames are of a subclass."""
+    return importlib.import_module("pyspark.sql").DataFrame if is_spark_frame(kind) else kind
+
+
+def as_spark_frame(context: dg.InputContext) -> dg.InputContext:
+    """The context of an input that asks for a data frame of Spark."""
+    loading: Any = copy.copy(context)
+    loading._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
+    loading._resources_cm = None
+    return cast("dg.InputContext", loading)
+
+
+def _subset_of(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:
+    definition: Any = context.asset_partitions_def
+    keys = context.asset_partition_keys
+    return definition.subset_with_partition_keys([next(key for key in keys if str(key) == partition)])
+
+
+def files_of(manager: object, context: dg.InputContext | dg.OutputContext) -> Mapping[str, AnyPath] | None:
+    """The file or folder of each partition, if an IO manager keeps values in files; otherwise None."""
+    if not isinstance(manager, UPathIOManager):
+        return None
+    untyped: Any = manager
+    if context.has_asset_key and context.has_asset_partitions:
+        return {str(key): path for key, path in untyped._get_paths_for_partitions(context).items()}
+    return {"": untyped._get_path(context)}
+
+
+def has_files(manager: object, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+    """Whether an IO manager keeps an output in files, and may keep a part of those that exist."""
+    if not isinstance(manager, UPathIOManager) or replaces_whole(manager):
+        return False
+    paths = files_of(manager, storing_context(context, output.output_name, output.metadata)) or {}
+    try:
+        return any(path.exists() for path in paths.values())
+    except OSError:
+        return True
+
+
+def replaces_whole(manager: object) -> bool:
+    """Whether an IO manager is known to keep exactly the value that it got last: Dagster's own for files."""
+    base: Any = PickledObjectFilesystemIOManager
+    return all(
+        getattr(type(manager), name, None) is getattr(base, name)
+        for name in ("dump_to_path", "handle_output")
+    )
+
+
+def is_database(manager: object) -> bool:
+    """Whether an IO manager is one of Dagster's for databases.
+
+    They delete the old rows of a table and then insert the new ones, mostly by position. Another number of columns
+    would empty the table, and another order would shift its values.
+    """
+    return isinstance(manager, DbIOManager)
+
+
+def table_kept(
+    manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
+) -> KeptTable | None:
+    """The table that an IO manager is about to write to; None if there is no table that stays.
+
+    Raises:
+        UnwritableError: nobody can tell whether there is a table, or which columns it has; or the rows of a partition
+            could not be found again.
+    """
+    storing = storing_context(context, output.output_name, output.metadata)
+    if (paths := files_of(manager, storing)) is not None:
+        if all(path.suffix.lower() in _BY_POSITION for path in paths.values()):
+            with contextlib.suppress(UnwritableError):
+                kept = _table_loaded(manager, storing, output.value)
+                return kept and replace(kept, may_differ=True)
+        return None
+    if not is_database(manager):
+        return _table_loaded(manager, storing, output.value)
+    table = manager._get_table_slice(storing, storing)
+    for dimension in table.partition_dimensions or ():
+        for name in withheld:
+            if re.search(rf"\b{re.escape(name)}\b", str(dimension.partition_expr), re.IGNORECASE):
+                message = (
+                    f"The permit withholds column {name!r}, which the database uses to find a partition's"
+                    " rows. Use a different column in `partition_expr`."
+                )
+                raise unwritable("restriction_not_enforceable", message)
+    table = table._replace(partition_dimensions=None, columns=None)
+    kept = _table_in_database(manager._db_client, storing, table)
+    if kept is not None and withheld:
+        listed = _nullable_by_column(manager._db_client, storing, table) or {}
+        kept = replace(kept, required=frozenset(name for name, optional in listed.items() if not optional))
+    return kept
+
+
+def storing_context(
+    context: StepExecutionContext, output_name: str, metadata: Mapping[str, Any] | None
+) -> Any:
+    untyped: Any = context
+    return untyped.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
+
+
+def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
+    """The table that an IO manager loads; None if it only writes, finds no file, or loads a value without columns.
+
+    If loading fails and Dagster knows an earlier materialization, this raises `UnwritableError`.
+    """
+    partition = partitions_in(storing)[0]
+    try:
+        table: Any = manager.load_input(loading_context(storing, value, partition))
+    except (NotImplementedError, FileNotFoundError):
+        # The receiver of an export may take each file away.
+        return None
+    except Exception as exc:
+        query = dg.AssetRecordsFilter(storing.asset_key, asset_partitions=[partition] if partition else None)
+        if not storing.step_context.instance.fetch_materializations(query, limit=1).records:
+            return None
+        name = storing.asset_key.to_user_string()
+        raise unwritable(
+            "columns_changed",
+            f"Cannot determine the columns of the existing table, because {type(manager).__name__} failed to"
+            f" load the previous version ({_in_short(exc)}). If that version no longer exists, run `dagster"
+            f" asset wipe {name}`.",
+        ) from exc
+    columns = getattr(table, "columns", None)
+    return None if columns is None else KeptTable("", tuple(map(str, columns)))
+
+
+def _table_in_database(client: Any, storing: Any, table: Any) -> KeptTable | None:
+    """The table as its own database describes it. Only an empty answer of the catalogue says that there is none."""
+    name = f"{table.schema}.{table.table}"
+    try:
+        with client.connect(storing, table) as connection:
+            if not any(hasattr(connection, method) for method in _QUERY_METHODS):
+                # A format such as Delta or Iceberg: it replaces a version at once, and knows columns by their names.
+                return None
+            columns, _ = _run_query(connection, f"{client.get_select_statement(table)} WHERE 1 = 0")
+            return KeptTable(name, tuple(columns))
+    except Exception as exc:  # noqa: BLE001  # each library has errors of its own
+        # The error itself would keep its connection open, and with it DuckDB's file locked.
+        error = _in_short(exc)
+    listed = _nullable_by_column(client, storing, table)
+    if listed is not None and not listed:
+        return None
+    what = "it cannot be read" if listed else "the database does not report whether it exists"
+    message = f"Cannot determine the columns of table {name}, because {what} ({error})."
+    raise unwritable("columns_changed", message)
+
+
+def _nullable_by_column(client: Any, storing: Any, table: Any) -> dict[str, bool] | None:
+    """By column of a table: whether it takes missing values. Empty if there is no such table; None if nobody says."""
+    names = {part: str(getattr(table, part)).replace("'", "''") for part in ("database", "schema", "table")}
+    for place in _CATALOGUES:
+        # An error ends the transaction of some databases, so each question has a connection of its own.
+        with contextlib.suppress(Exception), client.connect(storing, table) as connection:
+            client.ensure_schema_exists(storing, table, connection)
+            question = f"SELECT column_name, is_nullable FROM {place.format(**names)}"  # noqa: S608  # escaped names
+            _, rows = _run_query(connection, question)
+            return {str(column): str(optional).upper() == "YES" for column, optional in rows}
+    return None
+
+
+def _run_query(connection: Any, question: str) -> tuple[list[str], list[tuple[Any, ...]]]:
+    """The names of the columns and the rows of an answer, whichever library the connection is of."""
+    if hasattr(connection, "exec_driver_sql"):
+        rows = connection.exec_driver_sql(question)
+        return list(rows.keys()), list(rows)
+    if hasattr(connection, "execute") or hasattr(connection, "cursor"):
+        cursor = connection if hasattr(connection, "execute") else connection.cursor()
+        cursor = cursor.execute(question) or cursor
+        return [str(column[0]) for column in cursor.description], cursor.fetchall()
+    rows = connection.query(question).result()
+    return [column.name for column in rows.schema], [tuple(row.values()) for row in rows]
+
+
+def _in_short(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}".partition("\n")[0][:_ERROR_CHARS]
+
+
+def keep_open(manager: Any, context: StepExecutionContext, output: dg.Output[Any]) -> contextlib.ExitStack:
+    """Keep the database of Dagster's IO manager for DuckDB open, until the returned stack is closed.
+
+    A governed write connects three times: for the columns of the table, to write, and to read back. DuckDB starts its
+    engine for the first connection only, if that stays open.
+    """
+    opened = contextlib.ExitStack()
+    client = manager._db_client if is_database(manager) else None
+    if client is not None and type(getattr(client, "_client", client)).__name__ == "DuckDbClient":
+        storing = storing_context(context, output.output_name, output.metadata)
+        # The next connection reports the error.
+        with contextlib.suppress(Exception):
+            opened.enter_context(client.connect(storing, manager._get_table_slice(storing, storing)))
+    return opened
+
+
+def replace_at_once(manager: Any) -> None:
+    """Have an IO manager for databases delete old rows and insert the new ones in one transaction."""
+    if is_database(manager) and not isinstance(manager._db_client, _TransactionalClient):
+        manager._db_client = _TransactionalClient(manager._db_client)
+
+
+class _TransactionalClient:
+    """The client of a database, with a transaction around each write.
+
+    Connections of DuckDB and Snowflake commit each statement by themselves. Others have a transaction already.
+    """
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+        self._begun: Any = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    @contextlib.contextmanager
+    def connect(self, context: Any, table: Any) -> Generator[Any, None, None]:
+        with self._client.connect(context, table) as connection:
+            try:
+                yield connection
+                if self._begun is connection:
+                    connection.commit()
+            except BaseException:
+                if self._begun is connection:
+                    # A lost connection has undone everything already.
+                    with contextlib.suppress(Exception):
+                        connection.rollback()
+                    context.log.info(
+                        "Comity: Rolled back the write to %s.%s. Its existing rows are unchanged.",
+                        table.schema,
+                        table.table,
+                    )
+                raise
+            finally:
+                self._begun = None
+
+    def delete_table_slice(self, context: Any, table: Any, connection: Any) -> None:
+        self._begun = connection if _begin_transaction(connection) else None
+        self._client.delete_table_slice(context, table, connection)
+        if self._begun is not None:
+            try:
+                _run_query(connection, "SELECT 1")
+            except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has failed
+                # The client has passed over an error, because there is no table yet. Nothing was deleted.
+                connection.rollback()
+                self._begun = None
+
+
+def _begin_transaction(connection: Any) -> bool:
+    """Begin a transaction, if the connection has none of its own."""
+    if hasattr(connection, "exec_driver_sql") or not hasattr(connection, "rollback"):
+        return False
+    try:
+        (connection if hasattr(connection, "execute") else connection.cursor()).execute("BEGIN")
+    except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has begun
+        return False
+    return True
+
+
+def folder_of_values(manager: object) -> str:
+    """The folder or bucket of an IO manager that keeps each value in a file; empty for other IO managers."""
+    untyped: Any = manager
+    return str(untyped._base_path) if isinstance(manager, UPathIOManager) else ""
+
+
+def place_of_output(context: StepExecutionContext, output_name: str, manager: object) -> str:
+    """A digest of the place in which an IO manager keeps an output; empty if the place is not known.
+
+    It tells whether a preview would write where production's data are.
+    """
+    untyped: Any = manager
+    where: list[Any]
+    if isinstance(manager, UPathIOManager):
+        where = [folder_of_values(manager)]
+    elif isinstance(manager, DbIOManager):
+        storing = storing_context(context, output_name, None)
+        table = untyped._get_table_slice(storing, storing)
+        config: Any = storing.resource_config or {}
+        where = [*(config.get(name) for name in _SERVER), table.database, table.schema, table.table]
+    else:
+        return ""
+    # Paths can be relative to the folder in which the run works.
+    return sha256("\n".join(map(str, [Path.cwd(), *where])).encode()).hex()
+
+
+def newest_value(context: StepExecutionContext, key: dg.AssetKey, name: str, without: str) -> object:
+    """A value in the metadata of the newest materialization that has it, and has nothing under `without`; else None."""
+    newest = context.instance.fetch_materializations(dg.AssetRecordsFilter(key), limit=VERSIONS_MAX)
+    for record in newest.records:
+        event = record.asset_materialization
+        if event is not None and name in event.metadata and without not in event.metadata:
+            return event.metadata[name].value
+    return None
+
+
+def instance_of(context: dg.InputContext) -> dg.DagsterInstance | None:
+    """The Dagster instance that an input is loaded for; None if the caller outside of a run has named none."""
+    step = current_step()
+    if step is not None:
+        return step.instance
+    with contextlib.suppress(DagsterInvariantViolationError):
+        return context.instance
+    return None
+
+
+def is_default_manager(manager: object, instance: dg.DagsterInstance) -> bool:
+    """Whether an IO manager is the one that Dagster gives to definitions that name none."""
+    default = PickledValues(instance).manager
+    return type(manager) is type(default) and getattr(manager, "base_dir", None) == default.base_dir
+
+
+class PickledValues:
+    """Values that are no tables, in the files in which Dagster's own IO manager keeps them for one instance.
+
+    Dagster uses that IO manager for assets that name none, so such an asset keeps its value under the governed IO
+    manager, too.
+    """
+
+    def __init__(self, instance: dg.DagsterInstance) -> None:
+        self.manager: Any = pickling_manager(Path(instance.storage_directory()))
+
+    def write(self, context: dg.OutputContext, value: object) -> None:
+        self.manager.handle_output(context, value)
+
+    def read(self, context: dg.InputContext) -> Mapping[str, object]:
+        """The values that exist, by partition."""
+        paths = files_of(self.manager, context) or {}
+        return {
+            partition: self.manager.load_from_path(context, path)
+            for partition, path in paths.items()
+            if path.is_file()
+        }
+
+    def forget(self, context: dg.OutputContext) -> None:
+        """Delete the values that tables have replaced."""
+        for path in (files_of(self.manager, context) or {}).values():
+            if path.is_file():
+                path.unlink(missing_ok=True)
+
+
+Load: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
+
+
+class _LoadOnlyManager(dg.IOManager):
+    """An IO manager that only loads: by a function, which gets an IO manager of the project."""
+
+    def __init__(self, manager: dg.IOManager, load: Load) -> None:
+        self._manager, self._load = manager, load
+
+    def handle_output(self, context: dg.OutputContext, obj: object) -> None:
+        raise NotImplementedError
+
+    def load_input(self, context: dg.InputContext) -> object:
+        return self._load(self._manager, context)
+
+
+class AssetLoader(AssetValueLoader):
+    """Loads the assets of a graph outside of any run, through a function that gets their IO manager."""
+
+    def __init__(self, graph: Any, instance: dg.DagsterInstance, load: Load) -> None:
+        super().__init__({key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}, instance)
+        self._load = load
+
+    def _ensure_resource_instances_in_cache(self, *args: Any, **kwargs: Any) -> None:
+        super()._ensure_resource_instances_in_cache(*args, **kwargs)
+        cache: dict[str, Any] = self._resource_instance_cache
+        for key, resource in cache.items():
+            if isinstance(resource, dg.IOManager) and not isinstance(resource, _LoadOnlyManager):
+                cache[key] = _LoadOnlyManager(resource, self._load)
+
+    def __exit__(self, *exc: object) -> None:
+        super().__exit__(*exc)  # type: ignore[no-untyped-call]
+        # Dagster leaves the databases of its contexts to the garbage collector, and only this thread may close them.
+        gc.collect()
+
+
+def loaded_by_other_ops(
+    context: StepExecutionContext,
+) -> Iterator[tuple[dg.AssetKey, Callable[[str], object]]]:
+    """The inputs of the graph around an op that only its other ops load, each with a loader of a partition."""
+    assets = context.assets_def
+    if assets is None or context.node_handle.parent is None:
+        return
+
+    def load(key: dg.AssetKey, input_def: Any, partition: str) -> object:
+        upstream = {key: context.job_def.asset_layer.get(key).assets_def}
+        loader: Any = dg.AssetValueLoader(upstream, instance=context.instance)
+        with loader:
+            return loader.load_asset_value(
+                key,
+                python_type=input_def.dagster_type,
+                partition_key=partition or None,
+                input_definition_metadata=dict(input_def.metadata),
+                resource_config=context.run_config.get("resources"),
+            )
+
+    loaded_here = set(named_inputs(context, loaded=True))
+    for name, key in assets.keys_by_input_name.items():
+        node: Any = assets.node_def
+        inner = name
+        while isinstance(node, dg.GraphDefinition):
+            target = node.get_input_mapping(inner).maps_to
+            node, inner = node.node_named(target.node_name).definition, target.input_name
+        if key not in loaded_here and not node.input_def_named(inner).dagster_type.is_nothing:
+            yield key, partial(load, key, node.input_def_named(inner))
+
+
+def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
+    """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
+    if assets is None:
+        return
+    for key in assets.keys:
+        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key))
+        if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
+            yield key

@@ -1,0 +1,85 @@
+"""Opens the Dagster resource that a `comity.Table` names as its connection, in any step or outside of a run."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Mapping
+from dataclasses import replace
+from functools import partial, reduce
+from typing import Any
+
+import dagster as dg
+from dagster._core.execution.build_resources import wrap_resources_for_execution
+from dagster._core.execution.resources_init import get_transitive_required_resource_keys
+
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, assets_defs_of
+from comity.dagster_bridge.introspection.project_io_managers import is_database
+from comity.protocol.errors import ConfigError
+from comity.steps.engines.table import Table
+
+
+def with_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
+    """A table whose connection opens the resource that it names, in a step or outside of any run."""
+    source: Any = table.connection
+    if isinstance(source, dg.ConfigurableResource):
+        # Its `EnvVar`s have no values yet.
+        return replace(table, connection=source.process_config_and_initialize_cm)
+    return replace(table, connection=partial(_resource, within, source)) if isinstance(source, str) else table
+
+
+def table_behind(manager: Any, context: dg.InputContext) -> Table | None:
+    """The table that one of Dagster's IO managers for databases loads, with its connection; None for other managers."""
+    if is_database(manager):
+        client, table = manager._db_client, manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
+        with contextlib.suppress(ConfigError):
+            return Table(f"{table.schema}.{table.table}", partial(client.connect, context, table))
+    return None
+
+
+@contextlib.contextmanager
+def _resource(within: Any, path: str) -> Generator[object]:
+    """A resource by its key, or an attribute of it as in `warehouse.open`. The run's own instance comes first.
+
+    Raises:
+        ConfigError: the project has no such resource.
+    """
+    key, *attributes = path.split(".")
+    with contextlib.ExitStack() as stack:
+        if isinstance(within, dg.Definitions):
+            own = dict(pair for assets in assets_defs_of(within) for pair in assets.resource_defs.items())
+            built = _build_resource(
+                wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack
+            )
+        elif key in within.scoped_resources_builder.resource_instance_dict:
+            built = within.scoped_resources_builder.build({key})
+        else:
+            job, run = within.job_def, within.dagster_run
+            config: dict[str, Any] = {}
+            configs: list[Any] = [job.run_config, run.run_config]
+            for run_config in filter(None, configs):
+                config.update(run_config.get("resources") or ())
+            options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
+            built = _build_resource(job.resource_defs, key, config, stack, **options)
+        try:
+            resource = reduce(getattr, attributes, getattr(built, key))
+        except AttributeError as exc:
+            raise ConfigError(f"Cannot find the connection {path!r}: {exc}") from exc
+        yield resource
+
+
+def _build_resource(
+    definitions: Mapping[str, dg.ResourceDefinition],
+    key: str,
+    configured: Mapping[str, Any],
+    stack: contextlib.ExitStack,
+    **options: Any,
+) -> object:
+    """A resource and those that it needs, until the stack is closed."""
+    if key not in definitions:
+        raise ConfigError(
+            f"The project has no resource named {key!r}. Available resources:"
+            f" {', '.join(sorted(definitions))}."
+        )
+    needed = {name: definitions[name] for name in get_transitive_required_resource_keys({key}, definitions)}
+    config = {name: settings for name, settings in configured.items() if name in needed}
+    return stack.enter_context(dg.build_resources(needed, resource_config=config, **options))

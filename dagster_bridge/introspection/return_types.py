@@ -1,0 +1,185 @@
+"""Predicts from annotation and source whether an asset's function returns a table, a query or nothing.
+
+This only makes a refusal earlier. Each value is looked at again when the function has given it.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import NoneType, UnionType
+from typing import Any, Final, Literal, TypeAlias, get_origin
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, function_of, gate_of
+from comity.steps.engines.table import Query
+
+_LITERALS: Final[dict[type, type]] = {
+    ast.JoinedStr: str,
+    ast.List: list,
+    ast.ListComp: list,
+    ast.Dict: dict,
+    ast.DictComp: dict,
+}
+_NO_OUTPUTS: Final = frozenset({"AssetCheckResult", "AssetObservation", "ExpectationResult"})
+"""Results that belong to no output of an asset."""
+_OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
+_WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
+TELLING: Final = (NoneType, int, float)
+"""Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
+ReturnKind: TypeAlias = Literal["query", "itself", "unknown"]
+"""A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
+SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The op that makes an asset, and its output. In a graph this can be another op than the one that runs now."""
+
+    key: dg.AssetKey
+    op: dg.OpDefinition
+    output: dg.OutputDefinition
+
+    def in_engine(self, *, has_table: bool) -> ReturnKind | None:
+        """How the function makes its table in an engine; None if the asset is kept as a value."""
+        if not has_table:
+            return "query" if self.output.dagster_type.typing_type is Query else None
+        kind = self.kind()
+        if kind is not object:
+            return "query" if kind is Query else "itself" if issubclass(kind, (*TELLING, str)) else None
+        source = _source_of(function_of(self.op))
+        return (
+            "query" if f"{Query.__name__}(" in source else "itself" if "yield from" in source else "unknown"
+        )
+
+    def kind(self) -> type:
+        """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""
+        if self.output.dagster_type.is_nothing:
+            return NoneType
+        kind: Any = self.output.dagster_type.typing_type
+        kind = get_origin(kind) or kind
+        if isinstance(kind, type) and kind not in (Any, object, UnionType) and not _is_open(kind):
+            return kind
+        function: Any = function_of(self.op)
+        function = function.__wrapped__ if gate_of(self.op) is not None else function
+        # The code object is that of a decorator's wrapper, which may change the value.
+        kinds = _Source(self, _source_of(getattr(function, "__code__", None))).kinds()
+        if object not in kinds:
+            return min(kinds - {NoneType}, key=str, default=NoneType)
+        annotation = str(getattr(function, "__annotations__", {}).get("return"))
+        is_result = _WITHOUT_TYPE.search(annotation) is not None and "Output" not in annotation
+        return NoneType if is_result and not re.search(r"\bvalue\s*=", _source_of(function)) else object
+
+
+def origins_of(context: StepExecutionContext) -> Iterator[Origin]:
+    """Yield the origin of each asset that a step, or the graph around it, makes in this run."""
+    yield from origins_in(context.assets_def) if context.assets_def is not None else ()
+
+
+def origins_in(assets: Any) -> Iterator[Origin]:
+    """Yield the origin of each asset of an `AssetsDefinition`."""
+    for name, key in assets.keys_by_output_name.items():
+        output, _ = assets.node_def.resolve_output_to_origin(name, None)
+        yield Origin(key, assets.node_def.resolve_output_to_origin_op_def(name), output)
+
+
+def syntax_of(function: Any) -> ast.FunctionDef | ast.AsyncFunctionDef | None:
+    """The parsed definition of a function; None if its source cannot be read."""
+    try:
+        (definition,) = ast.parse(textwrap.dedent(_source_of(function))).body
+    except (ValueError, SyntaxError):
+        return None
+    return definition if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)) else None
+
+
+def _is_open(kind: type) -> bool:
+    """Whether values of other classes fit this annotation."""
+    return inspect.isabstract(kind) or bool(getattr(kind, "_is_protocol", False))
+
+
+def _source_of(code: Any) -> str:
+    """The source of a function or a code object; empty if it is not at hand."""
+    with contextlib.suppress(OSError, TypeError):
+        return inspect.getsource(code)
+    return ""
+
+
+class _Source:
+    """The statements of a function, without those of the functions within it."""
+
+    def __init__(self, origin: Origin, text: str) -> None:
+        self._origin = origin
+        self._uses_pipes = "pipes" in text.lower()
+        self._nodes: list[ast.AST] = []
+        self._assigned_elsewhere: set[str] = set()
+        with contextlib.suppress(SyntaxError, IndexError):
+            first: Any = ast.parse(f"if 1:\n{text}" if text[0].isspace() else text).body[0]
+            first = first.body[0] if isinstance(first, ast.If) else first
+            if isinstance(first, (ast.FunctionDef, ast.AsyncFunctionDef)):
+                self._nodes += first.body
+                # A function within this one may assign to its names, too.
+                self._assigned_elsewhere = {part.arg for part in ast.walk(first) if isinstance(part, ast.arg)}
+                shared = (part for part in ast.walk(first) if isinstance(part, (ast.Nonlocal, ast.Global)))
+                self._assigned_elsewhere.update(name for part in shared for name in part.names)
+        for node in self._nodes:
+            self._nodes += () if isinstance(node, SCOPES) else ast.iter_child_nodes(node)
+
+    def kinds(self) -> set[type]:
+        """The classes of the values that the output may get. `object` stands for any class."""
+        if not self._nodes:
+            return {object}
+        ends = (node for node in self._nodes if isinstance(node, (ast.Return, ast.Yield, ast.YieldFrom)))
+        return {kind for end in ends for kind in self._kinds(end.value, frozenset())}
+
+    def _kinds(self, node: ast.expr | None, followed: frozenset[str]) -> set[type]:
+        if node is None or isinstance(node, ast.Constant):
+            return {NoneType if node is None else type(node.value)}
+        if isinstance(node, ast.Tuple):
+            return {kind for element in node.elts for kind in self._kinds(element, followed)}
+        if isinstance(node, ast.Call):
+            return self._of_call(node, followed)
+        if isinstance(node, ast.Name) and node.id not in followed | self._assigned_elsewhere:
+            values = self._assigned(node.id)
+            return {kind for value in values for kind in self._kinds(value, followed | {node.id})} or {object}
+        # A list may hold the results that a generator yields.
+        is_yielded = any(isinstance(part, ast.YieldFrom) for part in self._nodes)
+        return {object if is_yielded else _LITERALS.get(type(node), object)}
+
+    def _assigned(self, name: str) -> list[ast.expr]:
+        """The values of a local name; none if it also gets values in other ways than by a plain assignment."""
+        stores = [
+            node
+            for node in self._nodes
+            if isinstance(node, ast.Name) and node.id == name and isinstance(node.ctx, ast.Store)
+        ]
+        values = [
+            node.value for node in self._nodes if isinstance(node, ast.Assign) and node.targets[0] in stores
+        ]
+        return values if len(values) == len(stores) else []
+
+    def _of_call(self, call: ast.Call, followed: frozenset[str]) -> set[type]:
+        name = getattr(call.func, "attr", getattr(call.func, "id", ""))
+        args = {keyword.arg: keyword.value for keyword in call.keywords}
+        if name in _NO_OUTPUTS:
+            return set()
+        if name in _OF_PIPES and self._uses_pipes:
+            return {NoneType}
+        if name == Query.__name__:
+            return {Query}
+        if name == "Output":
+            args |= dict(zip(("value", "output_name"), call.args, strict=False))
+            named, expected = args.get("output_name"), self._origin.output.name
+        elif name == "MaterializeResult" and not call.args:
+            named, expected = args.get("asset_key"), self._origin.key.to_user_string()
+            args.setdefault("value", ast.Constant(None))
+        else:
+            return {object}
+        if isinstance(named, ast.Constant) and named.value not in (expected, None):
+            return set()
+        return self._kinds(args["value"], followed) if "value" in args and None not in args else {object}

@@ -1,0 +1,239 @@
+"""Reads a running step's intent from Dagster: its assets, the run's configuration, and the runs that it re-executes.
+
+A graph-backed asset is one unit of work, however many ops it has. All of its ops state the same facts under the name of
+the outermost graph node, so Comity's node sees one intent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.introspection.asset_facts import (
+    inputs_read,
+    name_of,
+    names_concerned,
+    outputs_made,
+    parents_read,
+)
+from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.export_detection import signs_in_step
+from comity.dagster_bridge.introspection.internals import StepExecutionContext, location_of
+from comity.dagster_bridge.introspection.partner_mappings import (
+    is_partitioned_partner_asset,
+    require_safe_mappings,
+)
+from comity.dagster_bridge.introspection.purposes import PURPOSE_KEY
+from comity.dagster_bridge.introspection.reversibility import Stores
+from comity.node.client import StepForm
+from comity.node.launching.ticket_tags import ticket_in
+from comity.protocol.serialization.identifiers import sha256
+
+CONTINUES_TAG: Final = "comity/continues"
+"""Tag on a run that replaces a partially refused run. The ID of the original run."""
+
+RESUMED_MAX: Final = 100
+"""Most earlier executions that are looked at: as many as an intent has attempts."""
+_ROOT_TAG: Final = "dagster/root_run_id"
+"""Dagster's own, on every re-execution."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepFacts:
+    """Facts of one unit of work in one run. Assets are named by id; the organization's own ids omit the member."""
+
+    form: StepForm
+    """The part of the intent that Dagster knows. The tag with its ticket proves nothing; the signed ticket does."""
+    origins: frozenset[str]
+    """Every asset that the outputs come from, however far up."""
+    run_assets: tuple[str, ...]
+    """What the whole run is to make."""
+
+    @property
+    def made(self) -> frozenset[str]:
+        return frozenset(output.asset for output in self.form.outputs)
+
+    @property
+    def read(self) -> frozenset[str]:
+        return frozenset(step_input.asset for step_input in self.form.inputs)
+
+
+def step_facts(context: StepExecutionContext, stores: Stores, unseen: Collection[str]) -> StepFacts:
+    """Read the facts of a step's unit of work.
+
+    Raises:
+        ConfigError: more partitions than one intent can hold, or a partner's asset without a name.
+    """
+    # Dagster skips `Gate.check_mappings` for the inner ops of a graph.
+    check_step_mappings(context)
+    public = dg.OpExecutionContext(context)
+    keys = _output_keys(context)
+    partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
+    graph = context.job_def.asset_layer.asset_graph
+    where, read = f"step {context.step.key}", _input_keys(context, keys)
+    assets_def = context.assets_def
+    selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
+    resumes = resumed_runs(context.instance, context.dagster_run)
+    signs = signs_in_step(context, keys)
+    outputs = [
+        replace(output, sign=signs[output.asset]) if output.asset in signs else output
+        for output in outputs_made(where, graph, keys, partitions, stores, unseen)
+    ]
+    inputs = inputs_read(where, graph, context.instance, keys, read, partitions)
+    checks = assets_def.check_keys if assets_def is not None else ()
+    form = StepForm(
+        orchestrator="dagster",
+        run=context.run_id,
+        step=context.node_handle.root.name if assets_def is not None else context.step.key,
+        job=context.job_def.name,
+        code="",
+        outputs=outputs,
+        inputs=list(inputs),
+        checks=sorted(f"{name_in(context, check.asset_key)}:{check.name}" for check in checks),
+        location=location_of(context.dagster_run),
+        purpose=context.dagster_run.tags.get(PURPOSE_KEY, ""),
+        ticket=ticket_in(context.dagster_run.tags),
+        continues=continued_run(context.dagster_run),
+        resumes=list(resumes),
+        configuration=configuration_of(context.dagster_run),
+        goes_on=list(_runs_that_began_graph(context, resumes)),
+        # dbt can leave models out.
+        together=not any(DBT_ID in graph.get(key).metadata for key in keys),
+    )
+    return StepFacts(
+        form,
+        origins=names_concerned(graph, keys, read)[1],
+        run_assets=tuple(sorted(name_in(context, key) for key in selected)),
+    )
+
+
+def check_step_mappings(context: StepExecutionContext) -> None:
+    """Apply `require_safe_mappings` to a running step."""
+    graph, keys = context.job_def.asset_layer.asset_graph, _output_keys(context)
+    if any(is_partitioned_partner_asset(graph, parent) for parent in parents_read(graph, keys)):
+        partitions = dg.OpExecutionContext(context).partition_keys if context.has_partitions else ()
+        require_safe_mappings(graph, keys, partitions)
+
+
+def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
+    """As `names_concerned`, for a step."""
+    keys = _output_keys(context)
+    return names_concerned(context.job_def.asset_layer.asset_graph, keys, _input_keys(context, keys))
+
+
+def _runs_that_began_graph(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
+    """The runs in which the graph of a step was begun; empty if the step begins the graph anew."""
+    if context.node_handle.parent is None:
+        return ()
+    run, unit = context.dagster_run, context.node_handle.root.name
+    above = {key for step_input in context.step.step_inputs for key in step_input.dependency_keys}
+    within = {key for key in above if key.partition(".")[0] == unit}
+    if run.step_keys_to_execute is not None and not within.issubset(run.step_keys_to_execute):
+        # This run re-executes from the failed step, so the earlier steps ran in an earlier run. Only earlier runs
+        # with the same configuration count.
+        earlier = filter(None, map(context.instance.get_run_by_id, resumes))
+        same = (other.run_id for other in earlier if configuration_of(other) == configuration_of(run))
+        return (run.run_id, *same)
+    return (run.run_id,) if within or context.previous_attempt_count == 0 else ()
+
+
+def continued_run(run: dg.DagsterRun) -> str:
+    """The run that a run replaces; empty if it replaces none.
+
+    The tag alone does not prove it. Dagster copies the tags of a run to its re-executions, which are separate runs.
+    """
+    first = run.tags.get(CONTINUES_TAG, "")
+    if not first:
+        return ""
+    from comity.node.client.launch_schemas import continues
+
+    return first if continues(run.run_id, first) else ""
+
+
+def configuration_of(run: dg.DagsterRun) -> str:
+    """The digest (hex) of a run's configuration as Dagster keeps it, whatever its key order; empty for none.
+
+    It covers the configuration of the whole run. Replacing runs and re-executions get the same configuration.
+    """
+    # The annotation of `serialize_value` lacks this type.
+    config: Any = run.run_config
+    return sha256(dg.serialize_value(config).encode()).hex() if config else ""
+
+
+def resumed_runs(instance: dg.DagsterInstance, run: dg.DagsterRun) -> tuple[str, ...]:
+    """The earlier runs that a re-execution repeats, whoever asked for it: the runs of its group that have ended.
+
+    Runs that may still be working are left out, because the work that they have begun belongs to them.
+    """
+    root, parent = run.root_run_id, run.parent_run_id
+    if root is None or parent is None:
+        return ()
+    group = instance.get_runs(dg.RunsFilter(tags={_ROOT_TAG: root}), limit=RESUMED_MAX)
+    earlier = [*group, *filter(None, map(instance.get_run_by_id, {root, parent}))]
+    return tuple(sorted({other.run_id for other in earlier if other.is_finished} - {run.run_id}))
+
+
+def partitions_of(context: StepExecutionContext, key: dg.AssetKey) -> tuple[str, ...]:
+    """The partitions of an asset that this step makes; one empty name where it has none."""
+    node = context.job_def.asset_layer.get(key)
+    if node.partitions_def is None or not context.has_partitions:
+        return ("",)
+    return tuple(str(partition) for partition in dg.OpExecutionContext(context).partition_keys)
+
+
+def partition_of(evaluation: dg.AssetCheckEvaluation) -> str:
+    """The partition that an evaluation names; empty if it names none. Earlier releases of Dagster lack the field."""
+    return str(getattr(evaluation, "partition", None) or "")
+
+
+def named_inputs(context: StepExecutionContext, *, loaded: bool = False) -> Iterator[dg.AssetKey]:
+    """The assets of others that this very op names as inputs; with `loaded`, those that Dagster loads."""
+    outputs = context.assets_def.keys if context.assets_def is not None else frozenset[dg.AssetKey]()
+    for step_input in context.step.step_inputs:
+        key = input_key(context, step_input.name)
+        if key is None or key in outputs:
+            continue
+        if not loaded or not context.op_def.input_def_named(step_input.name).dagster_type.is_nothing:
+            yield key
+
+
+def input_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | None:
+    """The asset that an input of this very op is; None for a value that is no asset."""
+    # An op outside of any asset may name one itself: dg.In(asset_key=...).
+    named = context.op_def.input_def_named(input_name).hardcoded_asset_key
+    layer = context.job_def.asset_layer
+    return named or layer.get_asset_key_for_node_input(context.node_handle, input_name)
+
+
+def name_in(context: StepExecutionContext, key: dg.AssetKey) -> str:
+    """The id of an asset of this step's job."""
+    return name_of(context.job_def.asset_layer.asset_graph, key)
+
+
+def metadata_in(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
+    """The metadata of an asset's definition; empty if this step's job does not know the asset."""
+    layer = context.job_def.asset_layer
+    return layer.get(key).metadata if layer.has(key) else {}
+
+
+def _output_keys(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
+    """The asset keys that the unit materializes in this run, in the order of their names."""
+    assets_def = context.assets_def
+    if assets_def is None or not assets_def.is_materializable:
+        return ()
+    return tuple(sorted(assets_def.keys, key=lambda key: tuple(key.path)))
+
+
+def _input_keys(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
+    """The asset keys that the unit reads: its inputs, and what its assets depend on."""
+    outputs = frozenset(keys)
+    assets_def = context.assets_def
+    read = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
+    # A subset of a multi-asset names the inputs of the whole, and is given those that have values.
+    read |= set(named_inputs(context, loaded=True))
+    if assets_def is not None and not assets_def.is_materializable:
+        read |= set(assets_def.keys)
+    return (read - outputs) | parents_read(context.job_def.asset_layer.asset_graph, outputs)

@@ -1,0 +1,338 @@
+"""Connects an invited newcomer (a guest) to the inviter over libp2p, directly or through a member, and limits it.
+
+A guest gets no muxer and no place in the swarm, so no protocol of members can reach it. Its requests follow the
+handshake directly, one at a time. libp2p's yamux would also buffer all that a guest sends.
+
+Spec: docs/spec/peer.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from typing import Final
+
+import trio
+from libp2p.abc import INetStream, ISecureConn
+from libp2p.crypto.ed25519 import create_new_key_pair
+from libp2p.custom_types import TProtocol
+from libp2p.host.basic_host import BasicHost
+from libp2p.io.utils import read_exactly
+from libp2p.network.connection.raw_connection import RawConnection
+from libp2p.security.noise.io import MAX_PLAINTEXT_LENGTH
+
+from comity.gossip.addresses import parse_address
+from comity.gossip.framing import LENGTH_BYTES
+from comity.gossip.http_proxy import Connect, ProxyError
+from comity.gossip.invitees import Ask, GuestHandler, VisitError
+from comity.gossip.libp2p_host import (
+    DIAL_S,
+    HANDSHAKE_S,
+    BufferedSocket,
+    Incoming,
+    MembersSwarm,
+    MuxedByteStream,
+    OtherKeyError,
+    PeerId,
+    dial_errors,
+    foreign_errors,
+    new_upgrader,
+    peer_id_of,
+)
+from comity.gossip.libp2p_relay import Circuit, direct, open_stream
+from comity.gossip.streams import HANDLER_S_MAX
+from comity.gossip.transport import TRANSPORT_KEY_BYTES, Fault
+from comity.protocol.errors import ConfigError, TransportError
+from comity.protocol.limits import FRAME_BYTES_MAX
+
+GUEST: Final = TProtocol("/comity/guest/1.0.0")
+"""The stream on which a relay brings a guest."""
+ADMIT: Final = TProtocol("/comity/admit/1.0.0")
+"""The stream on which an inviter names a guest to a relay. The guest is admitted while the stream lasts."""
+WELCOME: Final = GUEST.encode() + b"\n"
+"""The first message to a guest, and a relay's consent to admit one."""
+GUEST_TURNS_PER_S: Final = 40
+"""Messages of up to 64 KiB to and from one guest, over all its connections: 20 requests, or 2.6 MB, a second."""
+GUEST_CONNECTIONS_MAX: Final = 2
+"""Connections of one guest, each with one request at a time. The newest are kept, because an older one may be dead."""
+GUESTS_PER_PEER_MAX: Final = 4
+"""Guests that a node admits for one peer at once: one for each invitation that the peer has open."""
+ADMIT_AGAIN_S: Final = 1.0
+"""The pause before a relay is asked again. A guest that comes meanwhile is turned away."""
+
+_log = logging.getLogger(__name__)
+
+
+class _SecuredConnection:
+    """A secured connection. Each of its messages waits for `turn`, and its end raises `TransportError`."""
+
+    def __init__(
+        self, conn: ISecureConn, turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+    ) -> None:
+        self._conn, self._turn = conn, turn
+
+    async def read(self) -> bytes:
+        with foreign_errors("the connection was closed"):
+            data = await self._conn.read()
+        if not data:
+            raise TransportError("the connection was closed")
+        await self._turn()
+        return data
+
+    async def write(self, data: bytes) -> None:
+        for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
+            await self._turn()
+            with foreign_errors("the connection was closed"):
+                await self._conn.write(data[start : start + MAX_PLAINTEXT_LENGTH])
+
+
+async def _send(pipe: _SecuredConnection, payload: bytes) -> None:
+    await pipe.write(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
+
+
+async def _read_message(pipe: _SecuredConnection) -> bytes:
+    """Read a request or an answer. Its writer then waits, so further bytes are an error."""
+    data, end = bytearray(), LENGTH_BYTES
+    while len(data) < end:
+        data += await pipe.read()
+        if len(data) >= LENGTH_BYTES:
+            end = LENGTH_BYTES + int.from_bytes(data[:LENGTH_BYTES], "big")
+        if not len(data) <= end <= LENGTH_BYTES + FRAME_BYTES_MAX:
+            raise TransportError("invalid message length")
+    return bytes(data[LENGTH_BYTES:])
+
+
+async def _answer(handler: GuestHandler, pipe: _SecuredConnection) -> None:
+    while True:
+        request = await _read_message(pipe)
+        try:
+            with trio.fail_after(HANDLER_S_MAX):
+                answer = await handler(request)
+        except Exception:  # noqa: BLE001  a handler's fault ends this connection, and no more
+            _log.exception("handler_failed", extra={"peer": "an invitee"})
+            return
+        await _send(pipe, answer)
+
+
+class _Guest:
+    """The connections of one admitted guest, and their common pace."""
+
+    def __init__(self, serve: Callable[[_SecuredConnection], Awaitable[None]]) -> None:
+        self._serve = serve
+        self._scopes: list[trio.CancelScope] = []
+        self._turns = trio.Lock()
+
+    async def __call__(self, conn: ISecureConn) -> None:
+        with trio.CancelScope() as scope, suppress(TransportError):
+            self.disconnect(keep=GUEST_CONNECTIONS_MAX - 1)
+            self._scopes.append(scope)
+            try:
+                pipe = _SecuredConnection(conn, self._turn)
+                await pipe.write(WELCOME)
+                await self._serve(pipe)
+            finally:
+                self._scopes = [other for other in self._scopes if other is not scope]
+
+    def disconnect(self, keep: int = 0) -> None:
+        while len(self._scopes) > keep:
+            self._scopes.pop(0).cancel()
+
+    async def _turn(self) -> None:
+        async with self._turns:
+            await trio.sleep(1 / GUEST_TURNS_PER_S)
+
+
+class Libp2pGuests:
+    """The guests of one host: its own, and those that it relays to its peers."""
+
+    def __init__(self, host: BasicHost, swarm: MembersSwarm) -> None:
+        self._swarm = swarm
+        self._relays: list[PeerId] = []
+        self._inviters: dict[PeerId, tuple[PeerId, trio.CancelScope]] = {}
+        host.set_stream_handler(ADMIT, self._on_admit)
+        host.set_stream_handler(GUEST, self._on_guest)
+
+    async def receive(
+        self, key: bytes, handler: GuestHandler, via: PeerId | None, task_status: trio.TaskStatus[bool]
+    ) -> None:
+        """See `Receiver.receive`."""
+        with self._admitted(peer_id_of(key), partial(_answer, handler)):
+            if via is None:
+                task_status.started(True)
+                await trio.sleep_forever()
+                return
+            self._relays.append(via)
+            try:
+                while True:
+                    with suppress(TransportError):
+                        stream = await open_stream(direct(self._swarm, via), [ADMIT])
+                        async with Circuit(stream).used() as pipe:
+                            await pipe.write(key)
+                            await _await_welcome(pipe)
+                            task_status.started(True)
+                            task_status = trio.TASK_STATUS_IGNORED
+                            await pipe.read()
+                    task_status.started(False)
+                    task_status = trio.TASK_STATUS_IGNORED
+                    await trio.sleep(ADMIT_AGAIN_S)
+            finally:
+                self._relays.remove(via)
+
+    @contextmanager
+    def _admitted(
+        self, guest_id: PeerId, serve: Callable[[_SecuredConnection], Awaitable[None]]
+    ) -> Generator[None]:
+        guests = self._swarm.guests
+        guest = guests[guest_id] = _Guest(serve)
+        try:
+            yield
+        finally:
+            guest.disconnect()
+            if guests.get(guest_id) is guest:
+                del guests[guest_id]
+
+    async def _on_admit(self, stream: INetStream) -> None:
+        """Admit the guest that a peer names, while the stream lasts. The peer may replace only its own guests."""
+        inviter = stream.muxed_conn.peer_id
+        async with Circuit(stream).used() as pipe:
+            with trio.fail_after(HANDSHAKE_S):
+                guest_id = peer_id_of(await read_exactly(pipe, TRANSPORT_KEY_BYTES))
+            its_guests = {guest: scope for guest, (peer, scope) in self._inviters.items() if peer == inviter}
+            if guest_id in its_guests:
+                its_guests[guest_id].cancel()
+            elif guest_id in self._swarm.guests or len(its_guests) >= GUESTS_PER_PEER_MAX:
+                return
+            with trio.CancelScope() as scope, self._admitted(guest_id, partial(self._relay, inviter)):
+                self._inviters[guest_id] = inviter, scope
+                try:
+                    await pipe.write(WELCOME)
+                    await pipe.read()
+                finally:
+                    if self._inviters.get(guest_id) == (inviter, scope):
+                        del self._inviters[guest_id]
+
+    async def _relay(self, inviter: PeerId, guest: _SecuredConnection) -> None:
+        stream = await open_stream(direct(self._swarm, inviter), [GUEST])
+        async with Circuit(stream).used() as pipe, trio.open_nursery() as nursery:
+            nursery.start_soon(pipe.copy_to, guest)
+            while True:
+                await pipe.write(await guest.read())
+
+    async def _on_guest(self, stream: INetStream) -> None:
+        """Serve a guest that a relay brings. The guest proves its key again, inside of the stream."""
+        async with Circuit(stream).used() as pipe:
+            if pipe.neighbour in self._relays:
+                raw = Incoming(pipe, self._swarm.security)
+                with trio.fail_after(HANDSHAKE_S):
+                    await MuxedByteStream(stream).widen()
+                    conn = await self._swarm.upgrader.upgrade_security(raw, False)
+                raw.end_handshake()
+                guest_id = conn.get_remote_peer()
+                if guest_id in self._swarm.guests and guest_id not in self._inviters:
+                    await self._swarm.guests[guest_id](conn)
+
+
+async def _await_welcome(pipe: Circuit | ISecureConn) -> None:
+    """Wait for `WELCOME`, and raise `VisitError` if anything else comes."""
+    with trio.move_on_after(HANDSHAKE_S), suppress(TransportError), foreign_errors("handshake error"):
+        if await read_exactly(pipe, len(WELCOME)) == WELCOME:
+            return
+    raise VisitError(Fault.TURNED_AWAY, "the node is not expecting this invitee")
+
+
+class _Visit:
+    """The guest's end. `keys` are those of the nodes on the way: the relay, if there is one, and the inviter."""
+
+    def __init__(
+        self, seed: bytes, keys: Sequence[bytes], addresses: Sequence[str], connect: Connect
+    ) -> None:
+        self._upgrader = new_upgrader(create_new_key_pair(seed), "noise")
+        self._way, self._addresses, self._connect = [peer_id_of(key) for key in keys], addresses, connect
+        self._socket: BufferedSocket | None = None
+        self._pipe: _SecuredConnection | None = None
+        self._asking = trio.Lock()
+
+    async def ask(self, payload: bytes, *, timeout_s: float) -> bytes:
+        if len(payload) > FRAME_BYTES_MAX:
+            raise ConfigError(f"The request is {len(payload)} bytes, but the limit is {FRAME_BYTES_MAX}.")
+        async with self._asking:
+            # A proxy may have cut the idle connection, so the second attempt has a new one.
+            for _ in range(2):
+                pipe, self._pipe = self._pipe or await self.open(), None
+                with trio.move_on_after(timeout_s) as deadline, suppress(TransportError):
+                    await _send(pipe, payload)
+                    answer, self._pipe = await _read_message(pipe), pipe
+                    return answer
+                if deadline.cancelled_caught:
+                    raise VisitError(Fault.UNREACHABLE, f"the node did not respond within {timeout_s:g} s")
+        raise VisitError(Fault.UNREACHABLE, "the node closed the connection without responding")
+
+    async def open(self) -> _SecuredConnection:
+        fault, reasons = Fault.UNREACHABLE, list[str]()
+        for address in self._addresses:
+            try:
+                with trio.fail_after(DIAL_S):
+                    self._pipe = await self._dial(address)
+                return self._pipe
+            except VisitError:
+                raise
+            except OtherKeyError:
+                fault = Fault.OTHER_KEY
+                reasons.append(f"{address}: the node presented an unexpected key")
+            except ProxyError as exc:
+                reasons.append(str(exc))
+            except OSError:
+                reasons.append(f"{address}: could not connect")
+            except (TransportError, trio.TooSlowError):
+                reasons.append(f"{address}: the handshake did not complete")
+        raise VisitError(fault, "; ".join(reasons) or "the node has no address")
+
+    async def _dial(self, address: str) -> _SecuredConnection:
+        self.close()
+        self._socket = BufferedSocket(await self._connect(*parse_address(address)[1:]))
+        conn = await self._handshake(self._socket, self._way[0], address)
+        for peer_id in self._way[1:]:
+            conn = await self._handshake(conn, peer_id, address)
+        return _SecuredConnection(conn)
+
+    async def _handshake(
+        self, below: BufferedSocket | ISecureConn, peer_id: PeerId, address: str
+    ) -> ISecureConn:
+        with dial_errors(address):
+            conn = await self._upgrader.upgrade_security(RawConnection(below, True), True, peer_id)
+        await _await_welcome(conn)
+        return conn
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.sever()
+
+
+@asynccontextmanager
+async def visit(
+    seed: bytes,
+    host_key: bytes,
+    addresses: Sequence[str],
+    via_key: bytes | None = None,
+    proxy: Connect = trio.open_tcp_stream,
+) -> AsyncGenerator[Ask]:
+    """Connect to the node that has invited us. The function that asks it connects again if the connection ends.
+
+    Args:
+        seed: 32 bytes that derive from the invitation's secret.
+        host_key: the transport key of the inviter.
+        addresses: those of the inviter; with `via_key`, those of the relay that has this transport key.
+        proxy: opens the TCP connection.
+
+    Raises:
+        VisitError: the node is not reached, has another key, or turns us away.
+        ConfigError: a key or an address is malformed.
+    """
+    guest = _Visit(seed, [host_key] if via_key is None else [via_key, host_key], addresses, proxy)
+    try:
+        await guest.open()
+        yield guest.ask
+    finally:
+        guest.close()

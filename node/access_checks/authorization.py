@@ -1,0 +1,114 @@
+"""Checks a request against the conditions of its use in `table`, and clears or refuses it.
+
+Only `clear` makes a `Cleared`, and each function that lets something leave demands one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final, Generic, TypeVar, final
+
+from comity.node.access_checks import condition_table
+from comity.node.access_checks.request import HeldPermit, Remedy, Request, U_co, UnmetCondition, Use
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.worker_thread import running_call
+from comity.node.derived_state.permit_use import unused_permit
+from comity.node.derived_state.results import VersionRecord
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.serialization.verified import VerifiedRecord
+
+U = TypeVar("U", bound=Use)
+_NOT_ARRIVED: Final = ("lineage_missing", "start_missing", "epoch_unknown")
+
+
+@final
+class _Seal:
+    """No other module has one."""
+
+
+_SEAL: Final = _Seal()
+
+
+@final
+class Cleared(Generic[U_co]):
+    """These versions, for this use and this receiver, now. It holds for one call of the worker."""
+
+    def __init__(self, request: Request[U_co], seal: _Seal) -> None:
+        if seal is not _SEAL:
+            raise LocalProtocolError(
+                "a clearance can be created only by `clear`, the function that checks whether an operation"
+                " is allowed"
+            )
+        self._request, self._call = request, running_call()
+
+    @property
+    def request(self) -> Request[U_co]:
+        if self._call is not running_call():
+            raise LocalProtocolError(
+                "a clearance was used outside the call that created it; the permission check must be"
+                " repeated in each call"
+            )
+        return self._request
+
+
+class NotCleared(Refused):
+    """The refusal for the first unmet condition. `unmet` has all of them."""
+
+    def __init__(self, unmet: Sequence[UnmetCondition]) -> None:
+        first = unmet[0]
+        super().__init__(first.cause.code, first.cause.in_words(), first.status, first.hint)
+        self.unmet = unmet
+
+
+def unmet_by(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The conditions that a request does not meet, in the order of the table.
+
+    Raises:
+        Refused: `governance_missing`, `not_permitted`: records that the answer needs have not arrived.
+    """
+    for row in condition_table.TABLE:
+        if request.use not in row.exempt:
+            yield from (replace(unmet, remedy=row.remedy) for unmet in row.condition(request))
+
+
+def clear(request: Request[U]) -> Cleared[U]:
+    """Raises: NotCleared: a condition is not met. Refused: as `unmet_by`."""
+    if unmet := list(unmet_by(request)):
+        raise NotCleared(unmet)
+    return Cleared(request, _SEAL)
+
+
+def why_not_read(core: CoalitionCore, version: VersionRecord) -> list[TermForm]:
+    """The causes for which no step may read a version, for people. A record that has not arrived yet is no cause."""
+    try:
+        causes = [unmet.cause for unmet in unmet_by(Request("read", core, [(core, version)]))]
+    except Refused:
+        return []
+    return [cause for cause in causes if cause.code not in _NOT_ARRIVED]
+
+
+def may_roll_back_to(core: CoalitionCore, earlier: VersionRecord) -> bool:
+    return not any(unmet_by(Request("rollback", core, [(core, earlier)])))
+
+
+def needs_new_decision(held: HeldPermit) -> bool:
+    """Whether no work can begin under a permit any more, so that the members have to be asked again."""
+    return any(
+        unmet.remedy is Remedy.NEW_DECISION for unmet in unmet_by(Request("start", held.core, permits=[held]))
+    )
+
+
+def why_not_begun(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
+    """The codes for which an unused permit needs a new decision before its time. Missing records are no cause."""
+    permit = unused_permit(core, intent)
+    if permit is None:
+        return set()
+    try:
+        unmet = list(unmet_by(Request("start", core, permits=[HeldPermit(core, intent, permit)])))
+    except Refused:
+        return set()
+    return {condition.cause.code for condition in unmet if condition.remedy is Remedy.NEW_DECISION}

@@ -1,0 +1,237 @@
+"""Checks that a partner may get a version: membership, releases, approvals, declines and the owners' consent.
+
+Spec: docs/spec/policy.md section 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from comity.attestation.policy.releases import EVERYBODY
+from comity.attestation.state_machines.pooling import is_withdrawn, offer_behind, question_behind
+from comity.attestation.state_machines.releases import (
+    COPY_DECLINED,
+    ReleaseNeeds,
+    copy_answers,
+    copy_record_id,
+    release_needs,
+)
+from comity.node.access_checks.request import MissingReleases, Request, UnmetCondition, Use
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.voucher_state import owners_withdrawn
+from comity.node.derived_state.approvers import credential_of
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.pooled_queries import why_not_taken
+from comity.node.derived_state.recipient_lists import find_exclusions
+from comity.node.derived_state.results import VersionRecord, sharing, why_outdated, why_replaced
+from comity.node.derived_state.unconfirmed_restore import approvers_waiting, restore_refusal
+from comity.node.derived_state.versions import with_twins
+from comity.node.messages.copy_causes import copy_lacks, crossing_ended, explain_exclusion, not_shared
+from comity.node.messages.escaping import named
+from comity.protocol.pooling.records import is_answer
+
+
+def receiver_is_member(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """One coalition of a version has both the writer and the receiver, and none has dismissed the writer unnoticed.
+
+    Exactly one coalition must have both: several are refused like none.
+    """
+    for core, version in request.versions:
+        asset, shared = version.body.asset, sharing(core, version, request.receiver)
+        if len(shared) != 1:
+            yield UnmetCondition(
+                not_shared(asset, request.receiver, [holder.name for holder, _ in shared]), None, asset
+            )
+        for holder, _ in core.coalitions.versions_in(
+            (version.member, asset, version.body.partition, version.body.generation)
+        ):
+            if core.coalitions.has_dismissed(holder):
+                text = (
+                    f"{asset} was decided by the coalition {holder.name}, which has since removed your"
+                    " organization"
+                )
+                leave = f"comity coalition leave --immediately --coalition {holder.coalition.hex()[:16]}"
+                yield UnmetCondition(
+                    TermForm("member_left", message=text),
+                    None,
+                    asset,
+                    f"To continue without that coalition's rules, run: {leave}",
+                )
+
+
+def asset_is_shared(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The operator shares the asset with the receiver, in the coalition of the request."""
+    core = request.core
+    for asset in sorted({version.body.asset for _, version in request.versions}):
+        share = core.shares.get(asset)
+        if request.receiver not in (share.to if share is not None else ()):
+            text = f"{core.identity.member} does not share {asset} with {request.receiver}"
+            yield UnmetCondition(TermForm("asset_not_shared", message=text), core, asset)
+
+
+def share_is_confirmed(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """No restore waits for a confirmation. Only this node knew whether a share was stopped."""
+    if request.core.restored.unconfirmed() is not None:
+        yield UnmetCondition.of(restore_refusal(request.core, "a share may have been stopped since then"))
+
+
+def _unmet_releases(
+    request: Request[Use], part: Callable[[ReleaseNeeds], ReleaseNeeds]
+) -> Iterator[UnmetCondition]:
+    for core, version, reader, lacks in request.lacks:
+        for cause in copy_lacks(
+            version.body.asset, reader, part(lacks), _coalition_name_for_hint(request, core, version)
+        ):
+            yield UnmetCondition(cause, core, version.body.asset)
+
+
+def _coalition_name_for_hint(request: Request[Use], core: CoalitionCore, version: VersionRecord) -> str:
+    """The coalition's name for a command, unless only the receiver's coalition has releases."""
+    shared = [holder for holder, _ in sharing(core, version, request.receiver)]
+    others = (holder for holder, _ in with_twins(core, version) if holder not in shared)
+    is_named = any(bundle.policy.releases for holder in others for bundle in holder.policies)
+    return core.name if is_named else ""
+
+
+def a_release_covers_it(request: Request[Use]) -> Iterator[UnmetCondition]:
+    return _unmet_releases(request, lambda lacks: ReleaseNeeds(withheld=lacks.withheld))
+
+
+def asset_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The approvals that cover all versions of an asset are in force."""
+
+    def of_asset(lacks: ReleaseNeeds) -> ReleaseNeeds:
+        return ReleaseNeeds(
+            approvals=tuple(name for name in lacks.approvals if name not in lacks.each_version)
+        )
+
+    yield from _unmet_releases(request, of_asset)
+    for core, version, _, lacks in request.lacks:
+        for cause in approvers_waiting(core, lacks.approvals):
+            yield UnmetCondition(cause, None, version.body.asset)
+
+
+def owners_agree(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """Require the other owners' consent if a policy has releases, or if an owner's share excludes the receiver."""
+    yield from _unmet_releases(request, lambda lacks: ReleaseNeeds(owners=lacks.owners))
+    for held in request.versions:
+        for core, version in sharing(*held, request.receiver):
+            partners = sorted(core.holdings.epoch.members.keys() - {core.identity.member})
+            for reader in partners if request.receiver == EVERYBODY else [request.receiver]:
+                yield from _check_recipient_lists(core, version, reader)
+
+
+def _check_recipient_lists(
+    core: CoalitionCore, version: VersionRecord, reader: str
+) -> Iterator[UnmetCondition]:
+    asset = version.body.asset
+    for origin, owner, source in find_exclusions(core, version, reader):
+        is_member = reader in origin.holdings.epoch.members
+        cause = explain_exclusion(asset, reader, owner, source, origin.name, is_member=is_member)
+        yield UnmetCondition(cause, origin if source else None, asset)
+
+
+def no_crossing_is_withdrawn(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The owners behind a crossing into the receiver's coalition still agree to it."""
+    for version in request.versions:
+        for core, twin in sharing(*version, request.receiver):
+            for owner in owners_withdrawn(core, twin, request.receiver):
+                # The owner may be a member of another coalition only, so a partner is not told.
+                yield UnmetCondition(
+                    crossing_ended(twin.body, request.receiver, owner), None, twin.body.asset
+                )
+
+
+def answer_is_for_its_asker(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """An answer goes to its asker, while its question and its offer stand, and no rule or list has changed."""
+    for core, answer in request.versions:
+        if not is_answer(answer.body.asset):
+            continue
+        reason = _why_answer_is_withheld(core, answer, request.receiver) or why_outdated(
+            core, answer, request.receiver
+        )
+        if reason:
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, answer.body.asset)
+
+
+def _why_answer_is_withheld(core: CoalitionCore, answer: VersionRecord, receiver: str) -> str:
+    for holder, twin in with_twins(core, answer):
+        question, offer = question_behind(holder.holdings, twin), offer_behind(holder.holdings, twin)
+        if question is None or offer is None:
+            continue
+        if receiver != question.member:
+            return f"only {question.member}, which submitted the query, can receive it"
+        if is_withdrawn(holder.holdings, offer):
+            return "the offer it was based on was withdrawn or replaced"
+        return why_not_taken(holder, question)
+    return "this node does not have the query and offer that it was based on"
+
+
+# Results
+
+
+def _version_needs(lacks: ReleaseNeeds) -> ReleaseNeeds:
+    unapproved = tuple(name for name in lacks.approvals if name in lacks.each_version)
+    return ReleaseNeeds(approvals=unapproved, each_version=lacks.each_version)
+
+
+def result_is_approved(request: Request[Use]) -> Iterator[UnmetCondition]:
+    return _unmet_releases(request, _version_needs)
+
+
+def result_is_not_declined(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """A decline counts only from a person of the writer, in a class that approves each version. It never expires."""
+    if not request.results:
+        return
+    for core, result, reader, lacks in request.lacks:
+        for answer, classes in copy_answers(
+            core.holdings, governance_in(core), result, reader, core.clock.now()
+        ):
+            if answer.body.claim != COPY_DECLINED:
+                continue
+            if set(classes).isdisjoint(lacks.each_version):
+                continue
+            person = getattr(credential_of(core, answer), "subject", "")
+            text = f"{person} declined it: {named(str(answer.body.parameters.get('reason', '')))}"
+            yield UnmetCondition(TermForm("copy_declined", message=text), core, result.body.asset)
+
+
+def result_is_current(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """Nothing has changed that the officer could not have known: rules, lists, inputs, a newer copy or a restore."""
+    for core, result in request.results:
+        reason = why_replaced(core, result, request.receiver) or why_outdated(core, result, request.receiver)
+        if reason:
+            yield UnmetCondition(TermForm("copy_outdated", message=reason), None, result.body.asset)
+
+
+def result_was_copied(request: Request[Use]) -> Iterator[UnmetCondition]:
+    """The receiver got the result, under approvals that stood then and were not taken back."""
+    for core, result in request.results:
+        if not _times_copied(core, result, request.receiver):
+            text = f"this version was not copied to {request.receiver}"
+            yield UnmetCondition(TermForm("copy_not_approved", message=text), core, result.body.asset)
+    if not request.results:
+        return
+    for lack in request.lacks:
+        unapproved = _version_needs(lack.lacking)
+        if unapproved and not _was_approved_when_copied(lack):
+            for cause in copy_lacks(lack.made.body.asset, lack.reader, unapproved):
+                yield UnmetCondition(cause, lack.core, lack.made.body.asset)
+
+
+def _times_copied(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[int]:
+    copies = (
+        holder.holdings.get(copy_record_id(holder.holdings, twin, receiver))
+        for holder, twin in with_twins(core, version)
+    )
+    return [copy.header.at for copy in copies if copy is not None]
+
+
+def _was_approved_when_copied(lack: MissingReleases) -> bool:
+    core, result, reader, _ = lack
+    times = _times_copied(core, result, reader)
+    return any(
+        not _version_needs(release_needs(core.holdings, governance_in(core), result, reader, at))
+        for at in times
+    )

@@ -1,0 +1,132 @@
+"""A request for clearance, and a condition that it does not meet."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
+
+from comity.attestation.authority.findings import Finding
+from comity.attestation.state_machines.releases import ReleaseNeeds
+from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.derived_state.results import VersionRecord, is_result, lacking_for, merged
+from comity.node.derived_state.versions import findings_against, with_twins
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.serialization.verified import VerifiedRecord
+
+Use: TypeAlias = Literal[
+    "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
+    "look", "extract", "voucher", "rollback", "start", "finish",
+]  # fmt: skip
+U_co = TypeVar("U_co", bound=Use, covariant=True)
+HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
+"""The record of a version, with its coalition."""
+
+
+class HeldPermit(NamedTuple):
+    core: CoalitionCore
+    intent: VerifiedRecord[Intent]
+    permit: VerifiedRecord[Permit]
+
+
+def permits_of(core: CoalitionCore, intent: bytes) -> list[HeldPermit]:
+    """The permits of an own step, in all of its coalitions."""
+    tracked_intents = ((holder, holder.requester.tracked(own)) for holder, own in together(core, intent))
+    return [
+        HeldPermit(holder, tracked.intent, tracked.standing_permit)
+        for holder, tracked in tracked_intents
+        if tracked is not None and tracked.standing_permit is not None
+    ]
+
+
+class Remedy(enum.Enum):
+    """How an unmet condition can come to be met."""
+
+    OPERATOR = enum.auto()
+    AGREEMENT = enum.auto()
+    NEW_VERSION = enum.auto()
+    NEW_DECISION = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class UnmetCondition:
+    """A condition that a request does not meet.
+
+    Attributes:
+        core: the coalition whose records are the cause; None if the cause lies with the node.
+        asset: the asset of the version, if the condition is about one.
+        remedy: the table adds it.
+    """
+
+    cause: TermForm
+    core: CoalitionCore | None = None
+    asset: str = ""
+    hint: str = ""
+    status: int = 409
+    remedy: Remedy = Remedy.OPERATOR
+
+    @classmethod
+    def of(cls, refusal: Refused, asset: str = "") -> UnmetCondition:
+        cause = TermForm(refusal.code, message=format_clause(refusal.message))
+        return cls(cause, None, asset, refusal.hint, refusal.status)
+
+
+class MissingReleases(NamedTuple):
+    """The releases and agreements that one record of a version lacks for one reader."""
+
+    core: CoalitionCore
+    made: VersionRecord
+    reader: str
+    lacking: ReleaseNeeds
+
+
+@dataclass(frozen=True)
+class Request(Generic[U_co]):
+    """One use of some versions, under some permits. It remembers the facts that several conditions read.
+
+    Attributes:
+        core: the coalition in which the use is asked for.
+        receiver: the partner that gets the data, or `EVERYBODY`.
+        in_clear: the file that would be copied is not sealed.
+    """
+
+    use: U_co
+    core: CoalitionCore
+    versions: Sequence[HeldVersion] = ()
+    permits: Sequence[HeldPermit] = ()
+    receiver: str = ""
+    in_clear: bool = False
+
+    @cached_property
+    def records(self) -> list[HeldVersion]:
+        """The records of the versions in all of their coalitions."""
+        twins = (twin for version in self.versions for twin in with_twins(*version))
+        return list({record.id: (core, record) for core, record in twins}.values())
+
+    @cached_property
+    def findings(self) -> list[tuple[HeldVersion, Finding]]:
+        """The reports that count against the records."""
+        return [(record, finding) for record in self.records for finding in findings_against(*record)]
+
+    @cached_property
+    def results(self) -> list[HeldVersion]:
+        """The versions that reach the receiver only with an approval of their own."""
+        return [version for version in self.versions if is_result(*version, self.receiver)]
+
+    @cached_property
+    def lacks(self) -> list[MissingReleases]:
+        return [lack for version in self.versions for lack in self._lacks_of(version)]
+
+    def _lacks_of(self, version: HeldVersion) -> Iterator[MissingReleases]:
+        is_one_approval = is_result(*version, self.receiver)
+        for core, twin in with_twins(*version):
+            by_reader = lacking_for(core, twin, self.receiver)
+            if is_one_approval:
+                # One approval of a version serves all readers of a shared location.
+                by_reader = {self.receiver: merged(by_reader.values())}
+            yield from (MissingReleases(core, twin, reader, lacking) for reader, lacking in by_reader.items())

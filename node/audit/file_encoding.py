@@ -1,0 +1,101 @@
+"""Encodes `decisions.csv`, `decisions.jsonl` and `policies/` of a report, for the writer and for the verifier."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.audit.csv_escaping import MARK, line_of
+from comity.node.audit.legacy.formats import LAST_COLUMNS
+from comity.node.audit.rows import OUTCOMES, Row, in_words
+from comity.node.audit.signed_folder import decoded, wrong
+from comity.node.audit.statement import LINES, Audit
+from comity.node.client.json_values import plain
+from comity.node.store.history import Stored
+from comity.protocol.bodies.governance import Epoch
+from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+RULE_KINDS: Final = ("taxonomy", "policy", "owner_policy")
+
+
+def finish_row(audit: Audit, row: Row, bundle: str, rows_withheld: int) -> Row:
+    """Add to a row what does not follow from records."""
+    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row, audit.v)
+    if rows_withheld or not bundle:
+        counted = audit.words("own.counted") if rows_withheld else ""
+        unproved = "" if bundle else audit.words("own.unproved")
+        row.own_word = " ".join(filter(None, (row.own_word, counted, unproved)))
+    return row
+
+
+def _fields(audit: Audit) -> tuple[str, ...]:
+    last = LAST_COLUMNS.get(audit.v)
+    return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
+
+
+def sheet_head(audit: Audit) -> bytes:
+    return (MARK + line_of(_fields(audit))).encode()
+
+
+def sheet_line(audit: Audit, row: Row) -> bytes:
+    return line_of(msgspec.structs.astuple(row)[: len(_fields(audit))]).encode()
+
+
+def json_line(audit: Audit, row: Row) -> bytes:
+    fields = _fields(audit)
+    return msgspec.json.encode(dict(zip(fields, msgspec.structs.astuple(row), strict=False))) + b"\n"
+
+
+def row_key(row: Row) -> tuple[str, str, str]:
+    """Tells the rows of a matter apart, except for partitions of an asset that declare other columns."""
+    return row.asset, row.decision, row.answer
+
+
+def rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
+    """The texts of the taxonomies and policies among some records, each with its path."""
+    for record in records:
+        if record.header.kind in RULE_KINDS:
+            name, value = _rule_name(record.header.kind, record.header.body.digest), plain(record.body)
+            if rules := value.pop("rules", ""):
+                yield f"{name}.cedar", rules.encode()
+            if record.header.kind == "policy":
+                # Reports of earlier releases are compared with this text, and their entries lack these keys.
+                columns = [column for terms in value["tables"] for column in terms["columns"]]
+                newer = {
+                    "column_classes": value["assets"],
+                    "each_version": value["releases"],
+                    "cutoffs": columns,
+                }
+                for key, entries in newer.items():
+                    for entry in entries:
+                        if not entry[key]:
+                            del entry[key]
+            optional = ("closed", "column_classes", "recognises", "sealed", "tables")
+            value = {key: part for key, part in value.items() if part or key not in optional}
+            value |= {"published_by": record.header.member} if record.header.kind == "owner_policy" else {}
+            yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
+
+
+def _rule_name(kind: str, digest: bytes) -> str:
+    return f"policies/{kind}-{digest.hex()[:16]}"
+
+
+def rules_by_epoch(epochs: Iterable[Epoch], used: Collection[int | None]) -> dict[str, list[str]]:
+    """The value of `epochs` in the statement."""
+    return {
+        str(number): [_rule_name(*body) for body in epoch.governing()]
+        for number, epoch in enumerate(epochs)
+        if number in used
+    }
+
+
+def rows_in(folder: Path) -> Iterator[Row]:
+    with (folder / LINES).open("rb") as file:
+        for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
+            row = decoded(line, Row, f"line {number} of {LINES}")
+            if row.outcome not in OUTCOMES:
+                raise wrong(f"line {number} of {LINES} has the unrecognized outcome {row.outcome!r:.80}")
+            yield row

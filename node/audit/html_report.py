@@ -1,0 +1,283 @@
+"""Writes `report.html` with its totals, chart and tables: one file without scripts, to read and to print.
+
+`comity verify` writes it again, and compares the bytes. So its markup is frozen, and all text comes from `wording`.
+"""
+
+from __future__ import annotations
+
+import html
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date, timedelta
+from importlib.resources import files
+from typing import Final
+
+from comity.node.audit.csv_escaping import cell_of
+from comity.node.audit.headline import (
+    Headline,
+    attributed,
+    describe_filters,
+    headline_of,
+    not_covered,
+    notes_on_witnesses,
+    proofs,
+)
+from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.row_counts import TOTALS, Tally
+from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.statement import Audit
+from comity.node.audit.templates import Demand
+from comity.node.audit.unicode_escapes import visible_on_page
+from comity.node.audit.wording import Wording
+from comity.protocol.serialization.toml_values import date_of
+
+GROUPS_MAX: Final = 50
+"""Lines of a table that counts rows."""
+DAYS_MAX: Final = 93
+"""A longer time is drawn by months."""
+_COLOURS: Final = {
+    "result_waits": "defer",
+    "deleted": "withdrawn",
+    "looked": "voted",
+    "may_fetch": "copy_approved",
+    "result_approved": "approved",
+    "result_declined": "declined",
+}
+"""Outcomes that have the colour of another."""
+_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
+_TONES: Final = {"green": "verdict", "calm": "verdict calm", "warning": "verdict open"}
+
+
+def _escape(value: object) -> str:
+    return html.escape(visible_on_page(str(value)))
+
+
+def _time(at: str) -> str:
+    return f"<time>{_escape(at.replace('T', ' ').removesuffix('Z'))}</time>"
+
+
+def _table(heads: Sequence[str], rows: Iterable[Sequence[str]], style: str = "") -> str:
+    """A table whose cells are HTML already."""
+    head = "".join(f"<th>{_escape(title)}</th>" for title in heads)
+    body = "\n".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
+    return f'<table class="{style}"><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>'
+
+
+def _list(texts: Iterable[str]) -> str:
+    items = "\n".join(f"<li>{_escape(text)}</li>" for text in texts)
+    return f"<ul>{items}</ul>" if items else ""
+
+
+def _render_section(heading: str, introduction: str) -> str:
+    return f"<h2>{heading}</h2><p>{introduction}</p>"
+
+
+def _outcome(outcome: str) -> str:
+    return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
+
+
+def page_of(audit: Audit, tally: Tally, verdict: Verdict) -> bytes:
+    """The page. The verdict knows only the witnesses that are members."""
+    style = files("comity.node.audit").joinpath("page.css").read_text(encoding="utf-8")
+    title = _escape(tally.template.title if tally.template is not None else audit.words("page.title"))
+    headline = headline_of(audit, verdict, tally.unproved)
+    parts = [
+        '<!doctype html><html lang="en"><head><meta charset="utf-8">',
+        f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
+        '<meta name="viewport" content="width=device-width, initial-scale=1">',
+        f"<title>{title}</title><style>\n{style}</style></head><body><header><h1>{title}</h1>",
+        *_first_screen(audit, verdict, headline),
+        "</header>",
+        *_reasons(audit, verdict, headline),
+        *_totals(audit, tally),
+        *_demands(tally),
+        *_log_sections(audit, verdict),
+        *_policies(audit, tally),
+        *_operators_word(audit, verdict),
+        *_decisions(tally),
+        "</body></html>\n",
+    ]
+    return "\n".join(parts).encode()
+
+
+def _first_screen(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+    question, words = audit.question, audit.words
+    member, coalition = _escape(audit.member), _escape(audit.coalition)
+    signed = words("page.signed", member=member, at=_time(date_of(audit.made)), coalition=coalition)
+    yield f'<p class="by">{signed}</p>'
+    since, until = _time(date_of(question.since)), _time(date_of(question.before - 1))
+    yield f"<p>{words('page.period' if question.since else 'page.open_period', since=since, until=until)}</p>"
+    yield _list(describe_filters(audit))
+    yield f'<p class="{_TONES[headline.tone]}">'
+    for answer in headline.answers:
+        first, *others = answer.reasons
+        more = f" {words('page.more_reasons_follow')}" if others else ""
+        yield f'<span class="answer"><b>{_escape(answer.in_words())}</b> {_escape(first)}{more}</span>'
+    source = words("page.from_member" if verdict.confirmation.members else "page.from_operator")
+    yield f"</p><p>{words('page.verify', source=source)}</p>"
+    yield f"<h2>{words('page.not_covered')}</h2>{_list(not_covered(audit, verdict))}"
+
+
+def _reasons(audit: Audit, verdict: Verdict, headline: Headline) -> Iterator[str]:
+    coverage, words = verdict.coverage, audit.words
+    if more := dict.fromkeys(reason for answer in headline.answers for reason in answer.reasons[1:]):
+        yield f"<h2>{words('page.more_reasons')}</h2>{_list(more)}"
+    if coverage.missing_count:
+        findings = (attributed(finding, audit) for finding in coverage.missing)
+        yield f"<h2>{words('page.findings')}</h2>{_list(findings)}"
+    if unnamed := coverage.missing_count - len(coverage.missing):
+        yield f"<p>{words('page.more_findings', count=unnamed)}</p>"
+
+
+def _log_sections(audit: Audit, verdict: Verdict) -> Iterator[str]:
+    words = audit.words
+    events = [
+        (_time(date_of(event.at)), _escape(event.text), f'<span class="word">{event.record[:16]}</span>')
+        for event in verdict.timeline
+    ]
+    yield _render_section(words("page.controls"), words("page.controls_intro"))
+    heads = (words("page.time"), words("page.change"), words("page.record"))
+    yield _table(heads, events, "wide") if events else f"<p>{verdict.no_events()}</p>"
+    yield _render_section(words("page.log"), words("page.log_intro"))
+    yield _list(proofs(audit, verdict))
+
+
+def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
+    words = audit.words
+    yield f"<h2>{words('page.totals')}</h2>"
+    if not tally.rows:
+        yield f"<p>{words('page.no_rows')}</p>"
+        return
+    yield f"<p>{words('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
+    lines = [(_outcome(name), words(f"outcome.{name}"), f"{count:,}") for name, count in audit.totals.items()]
+    total = (f"<b>{words('page.all')}</b>", "", f"<b>{tally.rows:,}</b>")
+    yield _table((words("page.outcome"), words("page.meaning"), words("page.rows")), [*lines, total])
+    if tally.unproved:
+        yield f"<p>{words('page.unproved', count=tally.unproved)}</p>"
+    if tally.outside:
+        yield f"<p>{words('page.outside', count=tally.outside)}</p>"
+    if tally.with_findings:
+        yield '<p class="verdict open">'
+        yield f"{words('page.with_findings', count=tally.with_findings)}</p>"
+    if old := tally.old.lines():
+        heads = [words(f"out_of_date.{name}") for name in ("asset", "versions", "holders", "copies", "files")]
+        yield _render_section(words("page.out_of_date"), words("page.out_of_date_intro"))
+        yield _table(heads, ([_escape(cell) for cell in line] for line in old))
+    yield f"<h2>{words('page.chart')}</h2>"
+    yield from _chart(tally)
+    yield f"<h2>{words('page.requesters')}</h2>"
+    yield from (_counts(tally, total) for total in TOTALS)
+
+
+def _counts(tally: Tally, demand: Demand) -> str:
+    counts, words = tally.groups[demand.by, demand.outcomes], tally.words
+    if not counts:
+        return f"<p>{words('page.no_such_rows')}</p>"
+    most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
+    lines = [
+        (*(_escape(value or words("page.none")) for value in values), f"{count:,}")
+        for values, count in sorted(most)
+    ]
+    left_out = len(counts) - len(most)
+    more = f"<small>{words('page.more_groups', count=left_out)}</small>" if left_out else ""
+    counted = words("page.rows_with" if demand.outcomes else "page.rows", outcomes=", ".join(demand.outcomes))
+    return _table((*(words.format_name("column", name) for name in demand.by), counted), lines) + more
+
+
+def _chart(tally: Tally) -> Iterator[str]:
+    """Bars for the days from the first row to the last, or for the months."""
+    try:
+        first, last = (date.fromisoformat(pick(day for day, _ in tally.days)) for pick in (min, max))
+    except ValueError:
+        return
+    length = 10 if (last - first).days < DAYS_MAX else 7
+    days = (str(first + timedelta(days))[:length] for days in range((last - first).days + 1))
+    bars = {name: Counter[str]() for name in days}
+    for (day, outcome), count in tally.days.items():
+        bars.setdefault(day[:length], Counter())[outcome] += count
+    most, width = max(bar.total() for bar in bars.values()), 840 / max(len(bars), 14)
+    yield f'<svg viewBox="0 0 900 190" role="img" aria-label="{tally.words("page.chart_label")}">'
+    yield f'<text x="46" y="18" text-anchor="end">{most:,}</text><text x="46" y="170" text-anchor="end">0</text>'
+    for number, (name, bar) in enumerate(bars.items()):
+        x, y = 54 + number * width, 170.0
+        for outcome in (outcome for outcome in OUTCOMES if bar[outcome]):
+            height = 160 * bar[outcome] / most
+            y -= height
+            yield (
+                f'<rect class="{_COLOURS.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}" width="{width * 0.85:.1f}"'
+                f' height="{height:.1f}">'
+                f"<title>{_escape(name)}: {bar[outcome]:,} {outcome}</title></rect>"
+            )
+        if number % int(1 + 80 // width) == 0 and x < 840:  # noqa: PLR2004  the last label needs room
+            yield f'<text x="{x:.1f}" y="185">{_escape(name)}</text>'
+    yield "</svg>"
+
+
+def _demands(tally: Tally) -> Iterator[str]:
+    template, words = tally.template, tally.words
+    if template is None:
+        return
+    yield _render_section(words("page.demands"), words("page.demands_intro", source=_escape(template.source)))
+    applies, omitted = _escape(template.applies), _escape(template.leaves_out)
+    yield f"<p>{words('page.leaves_out', applies=applies, omitted=omitted)}</p>"
+    lines = (
+        (
+            f"<b>{_escape(entry.at)}</b><br>{_escape(entry.demand)}",
+            f"<p>{_escape(entry.answer or words('page.no_answer'))}</p>{_counts(tally, entry) if entry.by else ''}",
+            _escape(entry.cannot),
+        )
+        for entry in template.demands
+    )
+    yield _table((words("page.demand"), words("page.shown"), words("page.not_shown")), lines, "wide")
+
+
+def _policies(audit: Audit, tally: Tally) -> Iterator[str]:
+    words = audit.words
+    yield f"<h2>{words('page.policies')}</h2>"
+    yield _list(
+        words("page.epoch", epoch=number, files=", ".join(names)) for number, names in audit.epochs.items()
+    )
+    yield f"<p>{words('page.policies_intro')}</p>"
+    if tally.unproved:
+        yield f"<p>{words('page.policies_unproved')}</p>"
+
+
+def _operators_word(audit: Audit, verdict: Verdict) -> Iterator[str]:
+    coverage, words = audit.coverage, audit.words
+    yield _render_section(words("page.claims"), words("page.claims_intro"))
+    notes = (
+        *coverage.uncovered,
+        *(words("page.votes_compared", member=name, count=count) for name, count in coverage.votes.items()),
+        *(words("page.votes_not_compared", member=name, why=why) for name, why in coverage.unasked.items()),
+        *notes_on_witnesses(verdict),
+    )
+    yield f'<div class="word-of">{_list(notes)}</div>'
+
+
+def _decisions(tally: Tally) -> Iterator[str]:
+    shown, words = tally.shown(), tally.words
+    yield f"<h2>{words('page.decisions')}</h2>"
+    if len(shown) < tally.rows:
+        yield f"<p>{words('page.decisions_cut', shown=len(shown), total=tally.rows)}</p>"
+    heads = (words("page.time"), words("page.outcome"), words("page.decision"))
+    yield _table(heads, (_decision(row, words) for row in shown), "wide")
+
+
+def _decision(row: Row, words: Wording) -> tuple[str, str, str]:
+    facts = {
+        words("page.classes"): ", ".join(row.classes),
+        words("page.classes_left"): ", ".join(row.classes_left),
+        words("page.input_classes"): ", ".join(row.input_classes),
+        words("page.votes"): ", ".join(row.votes),
+        words("page.rows_withheld"): row.rows_withheld or "",
+        words("page.row_epoch"): cell_of(row.epoch),
+        words("page.row_record"): row.record[:16],
+    }
+    details = " ".join(f"{name}: {value}." for name, value in facts.items() if value)
+    own = f"<small><b>{_escape(row.own_word)}</b></small>" if row.own_word else ""
+    mark = "" if row.bundle else f"<b>{words('page.unproved_row')}</b> "
+    return (
+        _time(row.at),
+        _outcome(row.outcome),
+        f"{mark}{_escape(row.text)}<small>{_escape(details)}</small>{own}",
+    )

@@ -1,0 +1,120 @@
+"""Renders causes, needs, and obligations in a report's frozen wording.
+
+Commands use `node/messages` for the same terms. Reports must not, because those sentences change between releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from comity.node.audit.wording import Wording
+from comity.node.messages.coded_reasons import ROWS_BY_MISSING
+from comity.node.messages.escaping import visible_word
+from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from comity.protocol.decision_inputs.value_obligations import (
+    COARSER,
+    FIXED,
+    PSEUDONYM,
+    SHARED,
+    VALUE_OBLIGATIONS,
+    Parameters,
+    columns_of,
+    manner_of,
+    period_of,
+)
+from comity.protocol.errors import DecodeError
+from comity.protocol.serialization.name_escaping import assets_as_written, column_as_written
+
+
+def describe_term(words: Wording, term: Cause | Need | Obligation, by_rule: Mapping[str, str]) -> str:
+    """Return a term as a labeled sentence. A term that has no sentence is shown as its code.
+
+    Args:
+        by_rule: the policies' own sentences, by rule ID. They take precedence over the sentence of a cause code.
+    """
+    if isinstance(term, Cause):
+        label = "cause"
+        text = (_describe_cause(words, term, by_rule) or term.code.replace("_", " ")).rstrip(".")
+        text = words("term.rule", text=text, rule=term.rule) if term.rule else text
+    elif isinstance(term, Need):
+        label, text = "need", assets_as_written(_describe_need(words, term))
+    else:
+        label, text = "obligation", assets_as_written(_describe_obligation(words, term))
+    return words(f"term.{label}", text=(text or term.code).rstrip("."))
+
+
+def _describe_cause(words: Wording, cause: Cause, by_rule: Mapping[str, str]) -> str:
+    text = "" if cause.code == ROWS_BY_MISSING else by_rule.get(cause.rule, "")
+    if not text:
+        template = words.sections["cause"].get(cause.code, "")
+        text = _fill(template, cause.parameters)
+        subject = _describe_subject(words, cause.parameters) if text and "{asset}" not in template else ""
+        text = assets_as_written(f"{text} ({subject})" if subject else text)
+    if "column_classes" not in cause.parameters:
+        return text
+    classes, assets = (
+        str(cause.parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in")
+    )
+    origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
+    return words(
+        "term.class_origins",
+        text=text or words("term.forbidden_columns"),
+        classes=", ".join(map(visible_word, classes)),
+        origins=origins or words("term.inputs"),
+    )
+
+
+def _describe_subject(words: Wording, parameters: Parameters) -> str:
+    """Return the asset version and the check that a cause refers to."""
+    shown = {name: visible_word(str(value)) for name, value in parameters.items()}
+    slot = shown.get("asset", "") + (f"@{shown['partition']}" if shown.get("partition") else "")
+    generation = words("term.generation", generation=shown["generation"]) if "generation" in shown else ""
+    check = words("term.check", check=shown["check"]) if "check" in shown else ""
+    return ", ".join(filter(None, (slot, generation, check)))
+
+
+def _describe_need(words: Wording, need: Need) -> str:
+    text, phrases = _fill(words.sections["need"].get(need.code, ""), need.parameters), words.sections["term"]
+    reviewer = "".join(
+        _fill(phrases[name], need.parameters) for name in ("reviewer_member", "reviewer_class")
+    )
+    return text + words("term.reviewer") + reviewer if reviewer and need.code == "code_review" else text
+
+
+def _describe_obligation(words: Wording, obligation: Obligation) -> str:
+    code, template = obligation.code, words.sections["obligation"].get(obligation.code, "")
+    parameters = {
+        name: column_as_written(value) if name in ("column", "distinct") and isinstance(value, str) else value
+        for name, value in obligation.parameters.items()
+    }
+    if code in VALUE_OBLIGATIONS:
+        return visible_word(_describe_value_obligation(words, code, parameters))
+    if code == "min_group_rows" and "columns" in parameters:
+        parameters["column"] = words("term.both_columns").join(columns_of(parameters))
+    if code == "min_group_rows" and "distinct" in parameters:
+        template = words.sections["term"]["min_group_people"]
+    return _fill(template, parameters)
+
+
+def _describe_value_obligation(words: Wording, code: str, parameters: Parameters) -> str:
+    try:
+        how, amount = manner_of(code, parameters)
+    except DecodeError:
+        return ""
+    columns = ", ".join(columns_of(parameters)) or words("value.class_columns", name=parameters["class"])
+    days = period_of(code, parameters)
+    period = "" if days is None else words("value.period", count=days)
+    variants = {
+        FIXED: code if how else "empty",
+        PSEUDONYM: "shared_pseudonym" if amount == SHARED else code,
+        COARSER: how,
+    }
+    return words(f"value.{variants.get(code, code)}", columns=columns, amount=amount, period=period)
+
+
+def _fill(template: str, parameters: Parameters) -> str:
+    """Fill in a template, or return an empty string if the term lacks one of its parameters."""
+    try:
+        return template.format_map({name: visible_word(str(value)) for name, value in parameters.items()})
+    except KeyError:
+        return ""

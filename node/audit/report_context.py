@@ -1,0 +1,149 @@
+"""Opens a home's store for a report, asks members for votes, waits for witnesses, and signs with the node's key."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.offline import OnProgress
+from comity.node.audit.bundling import Bundler
+from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.signed_folder import ROOTS, Statement, sign
+from comity.node.audit.store_gaps import Coverage, add_uncovered, check_votes
+from comity.node.client import NodeError
+from comity.node.client.audit_client import AuditClient, Checkpointed, VotesChecked
+from comity.node.coalition.epoch_signing import certificate_for
+from comity.node.node_dir.keystore import load_seed, salt_key_of
+from comity.node.node_dir.node_directory import NODE_KEY
+from comity.node.node_dir.restore_history import undone
+from comity.node.signing.context import Hand, now
+from comity.node.store.history import History, history
+from comity.protocol.errors import ConfigError
+
+LAG_MAX_S: Final = 30
+"""A report waits for a witness whose clock is so far behind."""
+_VOTES_ARRIVE_S: Final = 0.1
+"""A vote states the time of its ask, and so may belong to the second before."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    hand: Hand
+    store: History
+    past: PastGovernance
+    bundler: Bundler
+    node: AuditClient
+
+    def heading(self) -> dict[str, Any]:
+        """The fields that every statement has."""
+        name = next(reversed(self.past.epochs.values())).coalition_name
+        return {"member": self.past.member, "coalition": name, "made": self.past.now}
+
+    def cover(self, coverage: Coverage, since: int, before: int, pruned: int, progress: OnProgress) -> None:
+        """Ask the other members for missing records since the time `pruned`. Call this before anything is fetched."""
+        own = self.past.member
+        epochs = list(self.past.epochs.values())
+        members = [{member.id for member in epoch.members} for epoch in epochs]
+        has_others, has_partners = self.hand.home.has_several, any(ids != {own} for ids in members)
+        add_uncovered(coverage, self.store, since, has_others=has_others, has_partners=has_partners)
+        coverage.uncovered += undone(self.hand.home, since)
+        joined = next((number for number, ids in enumerate(members) if own in ids), 0)
+        since = max(since, epochs[joined].started if joined else 0, pruned)
+        # An epoch holds from its draft at the earliest.
+        first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
+        for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
+            coverage.unasked[member] = "this member has left the coalition"
+
+        def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
+            progress(f"requesting votes from {member}", 0, 0)
+            try:
+                return self.node.votes_checked(member, since, before, place)
+            except NodeError:
+                return {
+                    "votes": 0,
+                    "missing": [],
+                    "next": "",
+                    "problem": "the operator's node is not responding",
+                }
+
+        check_votes(coverage, sorted(members[-1] - {own}), ask, since, before)
+
+    def sign(self, folder: Path, statement: Statement) -> None:
+        """Add the roots to a folder, and sign it with the node's key.
+
+        Raises:
+            ConfigError: the store has no certificate for that key.
+        """
+        home, config = self.hand.home, self.hand.config()
+        seed = load_seed(home.key(NODE_KEY))
+        signer = SigningKey.from_seed(seed)
+        certificates = (record.signed() for record in self.store.governance("node_certificate"))
+        certificate = certificate_for(certificates, config.node, signer.public)
+        if certificate is None:
+            raise ConfigError(
+                f"Cannot sign the report because the store has no certificate for {home.key(NODE_KEY)}."
+                " Start the node once, and then try again."
+            )
+        (folder / ROOTS).write_bytes(home.roots.read_bytes())
+        author = Author(config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition)
+        sign(folder, statement, author, self.store, self.bundler)
+
+
+def begun_at() -> int:
+    """The last second that a new report can cover, by the clock that also dates it."""
+    return now()
+
+
+def checkpoint(hand: Hand) -> Checkpointed:
+    """Have a running node sign its log, and ask its witnesses."""
+    try:
+        return AuditClient(hand.reader()).checkpoint()
+    except NodeError:
+        # The node is stopped, or of an earlier release. A reader knows the members, but not the other witnesses.
+        config = hand.config()
+        named = [witness.key.partition("+")[0] for witness in config.witness_outside]
+        if config.witness_partners and hand.home.has_several and len(hand.coalition().members) == 1:
+            named.append("Partners")
+        return {"cosigned": [], "problems": dict.fromkeys(named, "the operator's node is not running")}
+
+
+def cosigned_until(hand: Hand, before: int) -> Checkpointed:
+    """As `checkpoint`, and again when a period has ended by the clocks of the witnesses. Only that confirms its end."""
+    if now() == before - 1 and hand.home.socket.exists():
+        # A running node can still add to the period's last second.
+        time.sleep(1 - time.time() % 1 + _VOTES_ARRIVE_S)
+    asked = checkpoint(hand)
+    for _ in range(2 if asked["cosigned"] else 0):
+        with history(hand.home.store_at(hand.config().store), hand.coalition_id()) as store:
+            lags = [before - at for name, at in store.cosigned_at().items() if name in asked["cosigned"]]
+        lag = max((lag for lag in lags if lag <= LAG_MAX_S), default=0)
+        if lag <= 0:
+            break
+        time.sleep(lag - time.time() % 1 + _VOTES_ARRIVE_S)
+        asked = checkpoint(hand)
+    return asked
+
+
+@contextmanager
+def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
+    """Open a home. Its node may run or not.
+
+    Raises:
+        ConfigError, StoreError: the home or its store cannot be read.
+    """
+    config, coalition, node = hand.config(), hand.coalition_id(), AuditClient(hand.reader())
+
+    def fetch(ids: Sequence[bytes]) -> None:
+        # Rows say so if their records stay missing.
+        with suppress(NodeError):
+            node.fetch([record_id.hex() for record_id in ids])
+
+    with history(hand.home.store_at(config.store), coalition) as store:
+        past = PastGovernance(store.find, config.member, now(), names=names)
+        yield Sources(hand, store, past, Bundler(store, past, fetch), node)

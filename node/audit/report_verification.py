@@ -1,0 +1,306 @@
+"""`comity verify FOLDER`: derives a report's rows, CSV and page again from the verified records, without a node.
+
+Spec: docs/spec/report.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import chain, groupby, zip_longest
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.attestation.bundles.offline import OnProgress
+from comity.attestation.bundles.roots import Roots
+from comity.node.audit import row_sources
+from comity.node.audit.adverse_records import Findings
+from comity.node.audit.bundling import RecordsById
+from comity.node.audit.completeness import derive_verdict
+from comity.node.audit.file_encoding import (
+    finish_row,
+    json_line,
+    row_key,
+    rows_in,
+    rule_files,
+    rules_by_epoch,
+    sheet_head,
+    sheet_line,
+)
+from comity.node.audit.html_report import page_of
+from comity.node.audit.legacy import rows_v1
+from comity.node.audit.log_files import Stated
+from comity.node.audit.log_verdict import Verdict
+from comity.node.audit.past_governance import PastGovernance
+from comity.node.audit.row_counts import Tally
+from comity.node.audit.rows import Row, in_words
+from comity.node.audit.rows_from_records import Matter
+from comity.node.audit.signed_folder import PROOF, ROOTS, STATEMENT, VerifiedBundle, verified_bundle, wrong
+from comity.node.audit.statement import CSV, LINES, PAGE, Audit, audit_in
+from comity.node.audit.store_gaps import NAMED_MAX
+from comity.node.store.history import Stored
+from comity.protocol.decision_inputs.governance_index import TAKING_BACK
+from comity.protocol.errors import VerificationError
+from comity.protocol.serialization.identifiers import sha256
+
+_QUOTED_MAX: Final = 80
+"""Characters of a differing line that an error quotes."""
+
+
+@dataclass(slots=True)
+class CheckedReport:
+    """The result of the check of a folder.
+
+    Attributes:
+        verdict: None for a report without a log.
+        proof: the bundle that proves the statement.
+        totals: the proved rows, by outcome.
+        difference: where the page or a file is wrong, if the log has findings too.
+        gap: the time between the period of the earlier report and that of this one.
+        reworded: the files of an earlier form whose sentences are not those that this version writes.
+        left_out: in words, the first rows that follow from the bundles, and that a report of the first form hides.
+    """
+
+    audit: Audit
+    proof: VerifiedBundle
+    verdict: Verdict | None = None
+    totals: Counter[str] = field(default_factory=Counter[str])
+    difference: str = ""
+    gap: tuple[int, int] | None = None
+    bundles: int = 0
+    records: int = 0
+    votes_rejudged: int = 0
+    level: str = "re-judged"
+    reworded: set[str] = field(default_factory=set[str])
+    left_out: list[str] = field(default_factory=list[str])
+    notes: dict[str, None] = field(default_factory=dict[str, None])
+
+    @property
+    def is_page_right(self) -> bool:
+        return self.audit.is_derived and not self.difference
+
+    @property
+    def unproved(self) -> int:
+        return sum(self.audit.totals.values()) - self.totals.total()
+
+
+def check(folder: Path, roots: Roots, told: OnProgress) -> CheckedReport:
+    """Check the rows of a folder against its bundles, and its other files against the rows.
+
+    The caller has verified the statement, and so the digests of the files.
+
+    Raises:
+        DecodeError, VerificationError: a file says something else than the records.
+    """
+    audit = audit_in(folder)
+    verdict = derive_verdict(folder, audit, roots, rows_in(folder), told) if audit.log else None
+    checking, tally = _RowChecker(folder, roots, audit, verdict), Tally(audit.question, audit.v)
+    sheet, lines = hashlib.sha256(sheet_head(audit)), hashlib.sha256()
+    total, seen = sum(audit.totals.values()), set[int]()
+    for _, same in groupby(rows_in(folder), key=lambda row: row.record):
+        rows = list(same)
+        if (key := hash(rows[0].record)) in seen:
+            raise wrong(f"{LINES} lists the rows for record {rows[0].record[:16]} twice")
+        seen.add(key)
+        checking.compare(rows)
+        for row in rows:
+            tally.add(row)
+            sheet.update(sheet_line(audit, row))
+            lines.update(json_line(audit, row))
+        told("checking decisions", tally.rows, total)
+    if sheet.hexdigest() != audit.files[CSV]:
+        derived = chain([sheet_head(audit)], (sheet_line(audit, row) for row in rows_in(folder)))
+        raise wrong(f"{CSV} does not match the rows in {LINES}{_difference(folder / CSV, derived)}")
+    if audit.is_derived and lines.hexdigest() != audit.files[LINES]:
+        # Another program might read a repeated key in another way.
+        spelled = (json_line(audit, row) for row in rows_in(folder))
+        raise wrong(f"{LINES} is not in canonical form{_difference(folder / LINES, spelled)}")
+    if tally.totals() != audit.totals:
+        raise wrong(f"the totals in {STATEMENT} do not match the rows in {LINES}")
+    if verdict is None or not audit.is_derived:
+        checking.result.reworded.add(PAGE)
+        return checking.result
+    try:
+        _check_page(folder, checking.result, tally, verdict)
+        checking.require_no_other_files()
+    except VerificationError as exc:
+        if not verdict.coverage.missing_count:
+            raise
+        # The reader needs the findings that the page leaves out.
+        checking.result.difference = exc.detail
+    return checking.result
+
+
+def _check_page(folder: Path, checked: CheckedReport, tally: Tally, verdict: Verdict) -> None:
+    audit, epochs = checked.audit, [epoch.body for epoch in checked.proof.epochs]
+    derived = {
+        "coalition": epochs[-1].coalition_name,
+        "epochs": rules_by_epoch(epochs, tally.epochs),
+        "totals": tally.totals(),
+    }
+    for key, value in derived.items():
+        if msgspec.json.encode(getattr(audit, key)) != msgspec.json.encode(value):
+            raise wrong(f"`{key}` in {STATEMENT} does not match the signed records")
+    page = page_of(audit, tally, verdict)
+    if sha256(page).hex() != audit.files[PAGE]:
+        raise wrong(f"{PAGE} does not match the signed records{_difference(folder / PAGE, [page])}")
+
+
+def _difference(path: Path, derived: Iterable[bytes]) -> str:
+    """Name the first line of a file that differs from the derived bytes, and quote both from there."""
+    lines, section = (line for part in derived for line in part.splitlines(keepends=True)), ""
+    with path.open("rb") as file:
+        for number, expected in enumerate(chain(lines, [b""]), 1):
+            if path.name == PAGE and (heading := re.search(b"<h2>(.*?)</h2>", expected)):
+                section = f', under "{heading[1].decode()}"'
+            if (actual := file.read(len(expected) or _QUOTED_MAX)) != expected:
+                same = next(
+                    place for place, (one, other) in enumerate(zip_longest(actual, expected)) if one != other
+                )
+                begin = max(0, same - _QUOTED_MAX // 2)
+                has, gives = (
+                    line[begin:][:_QUOTED_MAX].decode(errors="replace").strip() for line in (actual, expected)
+                )
+                return f" at line {number}{section}: expected `{gives}`, found `{has}`"
+    return ", and the file changed during verification"
+
+
+class _RowChecker:
+    """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
+
+    def __init__(self, folder: Path, roots: Roots, audit: Audit, verdict: Verdict | None) -> None:
+        # A row's bundle could leave out a revocation that the log has.
+        timeline = verdict.records.values() if verdict and audit.is_derived else ()
+        self._taken_back = [record for record in timeline if record.header.kind in TAKING_BACK]
+        self._folder, self._roots = folder, roots
+        self.result = CheckedReport(audit, verified_bundle(folder, PROOF, roots), verdict)
+        self.derived_files: set[str] = set()
+        self._files: Mapping[str, str] = audit.files
+        self._name, self._held, self._targets = "", RecordsById(), list[Stored]()
+        self._about = self._against = row_sources.by_subject(())
+        self._past = PastGovernance(
+            self._held.get, audit.member, audit.made, names=audit.question.names, form=audit.v
+        )
+        self._findings = Findings(self._past, self._against)
+        self.result.notes |= dict.fromkeys([rows_v1.NOTE] if audit.v == 1 else [])
+
+    def compare(self, rows: list[Row]) -> None:
+        """Require that the rows of one matter follow from their bundle, or say that they have none."""
+        bundle, record = rows[0].bundle, rows[0].record
+        if not bundle:
+            unproved = self.result.audit.words("own.unproved")
+            if any(row.bundle or unproved not in row.own_word for row in rows):
+                raise wrong(
+                    f"a row for record {record[:16]} has no bundle but is not marked as unverified; every"
+                    " row of the audit report must have one or the other"
+                )
+            return
+        if bundle != self._name:
+            self._open(bundle)
+        audit, matter = self.result.audit, self._matter(rows[0])
+        today = matter.rows(self._past, self._findings)
+        if audit.v == 1:
+            self._match_rows(rows, rows_v1.rows_of(matter, self._past, self._findings))
+        left = today if audit.v == 1 else self._match_rows(rows, today)
+        of_asset: dict[str, list[Row]] = {}
+        for row in rows:
+            of_asset.setdefault(row.asset, []).append(row)
+        is_whole = audit.log is not None and not audit.question.conditions()
+        for row in (e for e in left if (is_whole or e.asset in of_asset) and audit.question.has(e)):
+            if audit.v != 1:
+                raise wrong(
+                    f"{LINES} is missing the `{row.outcome}` row for {row.asset} at {row.at} (record {record[:16]})"
+                )
+            if rows_v1.is_hidden(row, of_asset[row.asset]) and len(self.result.left_out) < NAMED_MAX:
+                self.result.left_out.append(f"{record[:16]}, {row.at}: {in_words(row, audit.v)}")
+
+    def require_no_other_files(self) -> None:
+        """Refuse a signed file that nothing has checked, such as a second page."""
+        audit, stated = self.result.audit, self.result.audit.log or Stated()
+        for path in sorted(self._files):
+            is_unread = path not in self.derived_files
+            if is_unread and (number := re.match(r"bundles/(\d+)", path)):
+                self._open(number[1])
+        keys = (stated.file(origin, "vkey") for origin in stated.logs)
+        for path in sorted(self._files.keys() - {ROOTS, *keys, *audit.required_files(), *self.derived_files}):
+            is_policy = re.fullmatch(r"policies/[a-z_]+-[0-9a-f]{16}\.(?:json|cedar)", path)
+            # The page then marks the policies as the operator's word.
+            if not (is_policy and self.result.unproved):
+                raise wrong(f"{STATEMENT} lists {path}, which cannot be derived from the signed records")
+
+    def _match_rows(self, rows: list[Row], derived: list[Row]) -> list[Row]:
+        """Find each row among those that follow from the records. Returns the others."""
+        expected: dict[tuple[str, str, str], list[Row]] = {}
+        for expected_row in derived:
+            expected.setdefault(row_key(expected_row), []).append(expected_row)
+        for row in rows:
+            same = [
+                finish_row(
+                    self.result.audit, msgspec.structs.replace(candidate), rows[0].bundle, row.rows_withheld
+                )
+                for candidate in expected.get(row_key(row), ())
+            ]
+            differences = [_differences(row, candidate) for candidate in same] or [
+                ["asset, decision, or answer"]
+            ]
+            fields = min(differences, key=len)
+            if facts := [name for name in fields if name != "text" or self.result.audit.is_derived]:
+                raise wrong(
+                    f"{LINES}: the row for {row.asset} (record {row.record[:16]}) differs from the signed records in"
+                    f" these columns: {', '.join(facts)}"
+                )
+            del expected[row_key(row)][differences.index(fields)]
+            self.result.reworded.update((CSV, LINES) if fields else ())
+            self.result.totals[row.outcome] += 1
+        return [row for left in expected.values() for row in left]
+
+    def _matter(self, row: Row) -> Matter:
+        root = self._held.get(row_sources.id_of(row.record))
+        if root is not None and root.header.kind == "intent":
+            return row_sources.request(root, self._about, self._against, self._held.get)
+        if root is None or not row_sources.is_about_copies(root):
+            raise wrong(f"bundle {row.bundle} does not contain the request or copy {row.record[:16]}")
+        wanted = row_sources.id_of(row.versions[0]) if row.versions else b""
+        version = next((target for target in self._targets if target.id == wanted), None)
+        if not row_sources.can_know(root, version, self._held.get):
+            raise wrong(f"record {row.record[:16]} was not signed by the writer of the version it refers to")
+        return row_sources.copy(root, version, self._against, self._held.get)
+
+    def _open(self, name: str) -> None:
+        self._name, self._targets, result = name, list[Stored](), self.result
+        self._held.clear()
+        for path in filter(
+            re.compile(rf"bundles/{re.escape(name)}(-[0-9]+)?\.bundle").fullmatch, self._files
+        ):
+            bundle = verified_bundle(self._folder, path, self._roots)
+            self.derived_files.add(path)
+            self._held.update(bundle.held)
+            self._targets += bundle.targets
+            self._past.learn(bundle.epochs, bundle.held.values())
+            result.bundles += 1
+            result.records += bundle.report.records
+            result.votes_rejudged += bundle.report.votes_rejudged
+            result.level = "signed" if bundle.report.why_not_rejudged else result.level
+            result.notes |= dict.fromkeys(
+                filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes))
+            )
+        for path, data in rule_files(self._held.values()):
+            if self._files.get(path) != sha256(data).hex():
+                raise wrong(f"{path} does not match the signed text in the bundles")
+            self.derived_files.add(path)
+        self._about = row_sources.by_subject(self._targets)
+        adverse = (record for record in self._targets if record.kind.is_adverse(record.header.outcome))
+        self._against = row_sources.by_subject(
+            {record.id: record for record in (*adverse, *self._taken_back)}.values()
+        )
+        self._findings = Findings(self._past, self._against)
+
+
+def _differences(row: Row, expected: Row) -> list[str]:
+    pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
+    return [name for name, (one, other) in zip(Row.__struct_fields__, pairs, strict=True) if one != other]

@@ -1,0 +1,183 @@
+"""Selects the requests and copies of a report's period, each with the votes, answers and versions for its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.state_machines.deletions import DELETED
+from comity.attestation.state_machines.releases import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
+from comity.node.audit.adverse_records import ADVERSE, RecordsAbout
+from comity.node.audit.past_governance import Find
+from comity.node.audit.rows_from_records import ABOUT_COPIES, Matter, named_by
+from comity.node.client.result_preview_schemas import LOOKED
+from comity.node.store.history import Heading, History, Stored
+from comity.protocol.bodies.execution import Actuation, Ask
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.limits import ASK_AGE_S_MAX
+
+READ_MAX = 20_000
+"""Records that stay in memory beside those of the bundle that is being made."""
+LOOKED_BACK_S = 2 * ASK_AGE_S_MAX
+"""An intent is open for a week. The work under its last permit may take another week."""
+NEED_VERSION = (LOOKED, COPY_WAITS, DELETED)
+"""The claims that count only from the writer of the version that they name."""
+_EVENTS = ("vote", "permit", "refusal", "observation", "actuation")
+
+
+def by_subject(records: Iterable[Stored]) -> RecordsAbout:
+    """Return a function that finds those of some records whose header names a subject."""
+    index: dict[bytes, list[Stored]] = {}
+    for record in records:
+        for subject in record.header.subject:
+            index.setdefault(subject, []).append(record)
+    return lambda subject: index.get(subject, ())
+
+
+def adverse(store: History) -> RecordsAbout:
+    """Return a function that finds the adverse records about a subject, of any time."""
+    return by_subject(
+        record for record in store.governance(*ADVERSE) if record.kind.is_adverse(record.header.outcome)
+    )
+
+
+def request(intent: Stored, about: RecordsAbout, against: RecordsAbout, find: Find) -> Matter:
+    """The matter of an intent. Only its own organization decides on it, and records its results.
+
+    It has each member's newest vote, unless a decision is as new. `against` finds only adverse records.
+    """
+    member, needed, votes, decided = intent.header.member, list[Stored](), list[Stored](), list[int]()
+    for record in about(intent.id):
+        kind, body = record.header.kind, record.body
+        if kind == "vote" and body.intent == intent.id:
+            votes.append(record)
+        elif kind in ("permit", "refusal") and (record.header.member, body.intent) == (member, intent.id):
+            decided.append(body.t)
+            versions = [r for r in about(record.id) if _is_version(r) and r.header.member == member]
+            undoings = [
+                r for version in versions for r in against(version.id) if r.header.kind == "actuation"
+            ]
+            needed += (record, *versions, *(r for r in undoings if r.header.member == member))
+        elif kind == "observation" and is_answer(record):
+            needed += (record, *_revocations(record, against))
+    if decided:
+        last = max(decided)
+        votes = [vote for vote in votes if vote.body.t > last and _was_asked(vote, intent, find)]
+    newest = {v.header.member: v for v in sorted(votes, key=lambda vote: (vote.body.t, vote.id))}
+    if newest or not decided:
+        needed += (*newest.values(), *_revocations(intent, against))
+    return Matter(intent, needed)
+
+
+def is_answer(observation: Stored) -> bool:
+    return observation.body.claim in ("approval", DECLINED) and not observation.kind.is_adverse(
+        observation.header.outcome
+    )
+
+
+def _was_asked(vote: Stored, intent: Stored, find: Find) -> bool:
+    """Whether a vote answers an ask. Otherwise any member could make a decided request look open."""
+    ask = find(vote.body.ask)
+    if ask is None or not isinstance(ask.body, Ask):
+        return False
+    return (ask.header.member, ask.body.intent, ask.body.t) == (intent.header.member, intent.id, vote.body.t)
+
+
+def _revocations(record: Stored, against: RecordsAbout) -> list[Stored]:
+    return [objection for objection in against(record.id) if objection.header.kind == "revocation"]
+
+
+def copy(observation: Stored, version: Stored | None, against: RecordsAbout, find: Find) -> Matter:
+    """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
+    about: list[Stored] = []
+    if version is not None and _is_version(version):
+        fits = named_by(observation) in (version.id, subject_of(version.body.asset))
+        about = [version] if fits else []
+    named = (find(id_of(text)) for text in approvals_named(observation.body))
+    wanted = (RELEASED_TO, "approved", observation.header.subject)
+    statements = (record for record in named if record and is_about_copies(record))
+    about += (r for r in statements if (r.body.claim, r.header.outcome, r.header.subject) == wanted)
+    return Matter(observation, [*about, *_revocations(observation, against)])
+
+
+def id_of(text: str) -> bytes:
+    try:
+        return bytes.fromhex(text)
+    except ValueError:
+        return b""
+
+
+def is_about_copies(record: Stored) -> bool:
+    is_claimed = (
+        record.header.kind == "observation" and (record.body.claim, record.header.outcome) in ABOUT_COPIES
+    )
+    return is_claimed and bool(record.header.subject)
+
+
+def can_know(observation: Stored, version: Stored | None, find: Find) -> bool:
+    """A look or another claim in `NEED_VERSION` counts only from the version's writer. Anybody could sign it."""
+    if observation.body.claim not in NEED_VERSION:
+        return True
+    if version is None or not _is_version(version):
+        return False
+    is_own = (named_by(observation), observation.header.member) == (version.id, version.header.member)
+    above = find(observation.authority) if observation.authority is not None else None
+    # A person signs a look, and the writer's node says that it has kept or deleted a version.
+    is_by_person = above is not None and isinstance(above.body, Credential)
+    return is_own and is_by_person == (observation.body.claim == LOOKED)
+
+
+def _is_version(record: Stored) -> bool:
+    return record.header.outcome == "promoted" and isinstance(record.body, Actuation)
+
+
+def matters(
+    store: History, noted: Iterable[Stored], against: RecordsAbout, since: int, before: int
+) -> Iterator[Matter]:
+    """The requests that were made, voted on, answered or worked on in a period, and its copies, among some records."""
+    newest = {subject_of(asset): version for asset, version in store.newest_versions().items()}
+    for root in noted:
+        if len(store.read) > READ_MAX:
+            store.read.clear()
+        store.read[root.id] = root
+        if is_about_copies(root):
+            subject = named_by(root)
+            version = (
+                _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
+            )
+            if can_know(root, version, store.find):
+                yield copy(root, version, against, store.find)
+        elif root.header.kind == "intent":
+            matter = request(root, store.about, against, store.find)
+            if root.header.at >= since or any(since <= at < before for at in _times(matter, store)):
+                yield matter
+
+
+def intent_behind(store: History, header: Heading) -> Stored | None:
+    """The intent that a vote, a decision, an answer, a version or a rollback is about."""
+    if len(store.read) > READ_MAX:
+        store.read.clear()
+    while header.kind in _EVENTS and (subject := store.find(b"".join(header.subject[:1]))):
+        header = subject.header
+        if header.kind == "intent":
+            return subject
+    return None
+
+
+def _times(matter: Matter, store: History) -> Iterator[int]:
+    """The times at which something happened to a request, with those of all votes."""
+    votes = (record for record in store.about(matter.root.id) if record.header.kind == "vote")
+    return (record.header.at for record in (*matter.about, *votes) if record.header.kind in _EVENTS)
+
+
+def _version_at(find: Find, newest: bytes, observation: Stored) -> Stored | None:
+    """The version that was the newest when somebody agreed to copies, or else the first one that is held."""
+    version = find(newest)
+    if version is None or not _is_version(version):
+        return None
+    while version.header.at > observation.header.at and version.body.previous is not None:
+        earlier = find(version.body.previous)
+        if earlier is None or not _is_version(earlier):
+            break
+        version = earlier
+    return version

@@ -1,0 +1,173 @@
+"""Creates a report's folder (`--out`), signs the digests of its files, and detects changed or missing files.
+
+The folder has some files, a statement with their digests, and a bundle that proves the statement.
+The signature is an `observation` that no store holds. It names the digest of the statement as the text that was shown.
+
+Spec: docs/spec/report.md section 2.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shutil
+import tempfile
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal, TypeVar
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.bundles.offline import Report, verify_bundle
+from comity.attestation.bundles.roots import Roots
+from comity.node.audit.bundling import Bundler
+from comity.node.node_dir.private_files import read_file
+from comity.node.store.history import History, Stored, as_stored
+from comity.protocol.bodies.execution import Observation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.errors import ConfigError, DecodeError, VerificationError
+from comity.protocol.exchange.bundle import BundleForm
+from comity.protocol.limits import BUNDLE_BYTES_MAX
+from comity.protocol.serialization.identifiers import sha256
+
+STATEMENT: Final = "statement.json"
+PROOF: Final = "statement.bundle"
+ROOTS: Final = "roots.toml"
+_NAME: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
+_CONVERTED: Final = (
+    ". If a program re-saved the file or converted its line endings, verify the original instead"
+)
+T = TypeVar("T")
+
+
+class Statement(msgspec.Struct, kw_only=True):
+    """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
+
+    `v` is 7 for a report, 6 for one in the earlier wording, 5 for one without `classes_left`, 4 for one whose sentences
+    are unchecked, 3 for one without reviewers, and 2 for one without a log. It is 1 for usage, and for the reports of
+    `rows_v1`.
+    """
+
+    v: Literal[1, 2, 3, 4, 5, 6, 7] = 1
+    claim: Literal["audit", "usage"]
+    member: str
+    coalition: str
+    made: int
+    files: dict[str, str] = {}
+
+
+@contextmanager
+def new_folder(out: Path) -> Generator[Path, None, None]:
+    """A folder for its owner alone, which gets its name when it is whole.
+
+    Raises:
+        ConfigError: the name is taken by something other than an empty folder.
+    """
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise ConfigError(
+            f"{out} already exists, so nothing was written. Use --out to specify a new or empty directory."
+        )
+    place = out.resolve()
+    place.parent.mkdir(parents=True, exist_ok=True)
+    draft = Path(tempfile.mkdtemp(prefix=f".{place.name}.", dir=place.parent))
+    try:
+        yield draft
+        if not place.exists():
+            draft.rename(place)
+        else:
+            # The folder may be mounted, or be the current one.
+            for path in sorted(draft.iterdir(), key=lambda path: path.name == STATEMENT):
+                shutil.move(path, place)
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+
+
+def digest_of(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def sign(folder: Path, statement: Statement, author: Author, store: History, bundler: Bundler) -> None:
+    """Add the statement about all files of a folder, and its proof."""
+    paths = sorted(path for path in folder.rglob("*") if path.is_file())
+    statement.files = {path.relative_to(folder).as_posix(): digest_of(path) for path in paths}
+    data = msgspec.json.format(msgspec.json.encode(statement), indent=1) + b"\n"
+    body = Observation(salt=NO_SALT, claim=statement.claim, shown=sha256(data))
+    record = author.write("observation", body, statement.made, outcome="observed")
+    signed: Any = as_stored(record.encoded())
+    store.read[record.id] = signed
+    ((targets, held),) = bundler.bundles([record.id])
+    (folder / STATEMENT).write_bytes(data)
+    (folder / PROOF).write_bytes(bundler.encoded(targets, held))
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedBundle:
+    report: Report
+    targets: list[Stored]
+    epochs: list[Stored]
+    held: dict[bytes, Stored]
+
+
+def verified_bundle(folder: Path, name: str, roots: Roots) -> VerifiedBundle:
+    """Raises: DecodeError, VerificationError: as `verify_bundle`. The message names the file."""
+    data, _ = read_file(folder / name, BUNDLE_BYTES_MAX)
+    try:
+        report = verify_bundle(data, roots, ENGINES)
+    except DecodeError as exc:
+        raise DecodeError(f"{name} is corrupt or is not a bundle") from exc
+    except VerificationError as exc:
+        exc.args = (f"{name}: {exc}",)
+        raise
+    form = msgspec.msgpack.decode(data, type=BundleForm)
+    held = {record.id: record for record in map(as_stored, form.records) if record is not None}
+    epochs = [epoch for epoch in map(as_stored, form.epochs) if epoch is not None]
+    return VerifiedBundle(report, [held[i] for i in form.targets], epochs, held)
+
+
+def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]]:
+    """The statement of a folder whose signature and files are right, and the files that it does not list.
+
+    Raises:
+        ConfigError: the folder has no statement.
+        DecodeError, VerificationError: something in the folder is not as it was signed.
+    """
+    if not (folder / STATEMENT).is_file():
+        raise ConfigError(
+            f"{folder} does not contain {STATEMENT}. Specify a directory created by `comity audit` or `comity usage`."
+        )
+    proof = verified_bundle(folder, PROOF, roots)
+    signed, data = proof.targets[0], read_file(folder / STATEMENT, BUNDLE_BYTES_MAX)[0]
+    if not isinstance(signed.body, Observation) or signed.body.shown != sha256(data):
+        raise wrong(f"{STATEMENT} is not the statement that was signed{_CONVERTED}")
+    statement = decoded(data, Statement, STATEMENT)
+    certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
+    signed_as = (signed.header.member, signed.header.at, signed.body.claim)
+    if signed_as != (statement.member, statement.made, statement.claim) or not isinstance(
+        certificate, NodeCertificate
+    ):
+        raise wrong(f"{STATEMENT} was not signed by a node that belongs to {statement.member}")
+    for name, digest in statement.files.items():
+        if not _NAME.fullmatch(name) or not (folder / name).is_file():
+            raise wrong(f"the file {name} is missing")
+        if digest_of(folder / name) != digest:
+            raise wrong(f"the file {name} was changed after it was signed{_CONVERTED}")
+    there = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir())
+    return statement, sorted(set(there) - {STATEMENT, PROOF, *statement.files})
+
+
+def decoded(data: bytes, form: type[T], name: str) -> T:
+    try:
+        return msgspec.json.decode(data, type=form)
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:
+        raise DecodeError(
+            f"{name} could not be parsed, possibly because it was written by a newer version of Comity: {exc}"
+        ) from exc
+
+
+def wrong(detail: str) -> VerificationError:
+    return VerificationError("folder_wrong", detail)

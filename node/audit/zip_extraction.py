@@ -1,0 +1,220 @@
+"""Unpacks a zipped report for `comity verify` and `--after`, and refuses unsafe or oversized zip files.
+
+The auditor opens the page with another program than the one that verifies it. So a zip file is refused if programs or
+systems could unpack it differently.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import shutil
+import stat
+import struct
+import tempfile
+import unicodedata
+import zlib
+from collections.abc import Collection, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path, PurePosixPath
+from typing import Final
+from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile, ZipInfo
+
+from comity.node.node_dir.private_files import translated
+from comity.protocol.errors import ConfigError, DecodeError
+
+ENTRIES_MAX: Final = 50_000
+DIRECTORY_BYTES_MAX: Final = 16 * 2**20
+DEPTH_MAX: Final = 16
+UNPACKED_BYTES_MAX: Final = 64 * 2**30
+RATIO_MAX: Final = 200
+"""Unpacked bytes for each byte of the whole zip file."""
+ANY_RATIO_BYTES_MAX: Final = 256 * 2**20
+OUTSIDE: Final = "outside of the report"
+"""The folder for files that lie beside the report's folder. No signed name has a space."""
+
+_UNPACK: Final = "Extract it with another program, and then verify the report directory."
+_ASK_FOR_REPORT: Final = "Ask the sender for a zip file that contains only the report."
+_ESCAPING: Final = re.compile(r"^/.|^[A-Za-z]:|(^|/)\.\.[. ]*(/|$)")
+_DEVICE: Final = re.compile(r"(?i)(^|/)(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *([./]|$)")
+_UNPORTABLE: Final = re.compile(r'[\x00-\x1f<>:"|?*]|[. ](/|$)|(^|/)[^/.]{1,6}~\d+(\.[^/.]{1,3})?(/|$)')
+"""The last choice is a short name: on Windows, REPORT~1.HTM is report.html."""
+_OF_FINDER: Final = re.compile(r"(^|/)(__MACOSX/(.*/)?\._[^/]*|\.DS_Store)$")
+_NOT_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
+_IGNORED_BY_HFS: Final = re.compile(r"[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]")
+_LOCAL_HEADER: Final = struct.Struct("<26xHH")
+_DESCRIPTOR_BYTES_MAX: Final = 24
+_UNICODE_PATH: Final = 0x7075
+_ENCRYPTED: Final = 0x41
+
+
+def is_zip(path: Path) -> bool:
+    """Whether a path is a file that begins like a zip file. Raises: ConfigError: the file is unreadable."""
+    with translated(path, "read"):
+        if not path.is_file():
+            return False
+        with path.open("rb") as file:
+            return file.read(4) in (b"PK\3\4", b"PK\5\6", b"PK\7\10")
+
+
+@contextmanager
+def unpacked(path: Path) -> Generator[Path]:
+    """Yield a temporary folder with the report of a zip file. Yield any other path itself.
+
+    Raises:
+        ConfigError: there is not exactly one report, or a limit, a password, the compression or the disk is in the way.
+        DecodeError: the zip file is damaged, or an entry is unsafe or ambiguous.
+    """
+    if not is_zip(path):
+        yield path
+        return
+    with tempfile.TemporaryDirectory(prefix="comity-", ignore_cleanup_errors=True) as folder:
+        with translated(path, f"unpacked in {tempfile.gettempdir()}"), _BoundedFile(path) as file:
+            try:
+                _unpack(file, path.stat().st_size, Path(folder))
+            except (ConfigError, DecodeError) as exc:
+                raise type(exc)(f"{path}: {exc}") from exc
+            except (BadZipFile, EOFError, NotImplementedError, ValueError, struct.error, zlib.error) as exc:
+                raise DecodeError(
+                    f"{path}: The zip file is corrupt or truncated. Ask the sender for a new copy."
+                ) from exc
+        yield Path(folder)
+
+
+class _BoundedFile(io.FileIO):
+    """`ZipFile` reads and parses the whole list of entries before they can be counted."""
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if (size or 0) > DIRECTORY_BYTES_MAX:
+            raise ConfigError(
+                f"The zip file's entry list is larger than {DIRECTORY_BYTES_MAX:,} bytes. {_UNPACK}"
+            )
+        return super().read(size)
+
+
+def _unpack(file: io.FileIO, zip_bytes: int, folder: Path) -> None:
+    with ZipFile(file) as archive:
+        entries = archive.infolist()
+        _require_limits(entries, zip_bytes, folder)
+        _require_no_gaps(file, entries, archive.start_dir)
+        files = _files(entries)
+        root = _report_folder(files.values())
+        targets = {entry: folder / _checked_target(name, root) for entry, name in files.items()}
+        for entry in entries:
+            # Opening compares the entry's own header with the list, also for an entry that is left out.
+            with archive.open(entry) as source:
+                if target := targets.get(entry):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    with target.open("xb") as copy:
+                        shutil.copyfileobj(source, copy)
+
+
+def _require_limits(entries: list[ZipInfo], zip_bytes: int, folder: Path) -> None:
+    size = sum(entry.file_size for entry in entries)
+    if len(entries) > ENTRIES_MAX:
+        raise ConfigError(f"The zip file has more than {ENTRIES_MAX:,} entries. {_ASK_FOR_REPORT}")
+    if size > UNPACKED_BYTES_MAX:
+        raise ConfigError(
+            f"The zip file expands to more than {UNPACKED_BYTES_MAX:,} bytes. Ask the sender for a report that covers a"
+            " shorter period."
+        )
+    if size > max(ANY_RATIO_BYTES_MAX, RATIO_MAX * zip_bytes):
+        raise ConfigError(f"The zip file expands to more than {RATIO_MAX} times its size. {_ASK_FOR_REPORT}")
+    if size > shutil.disk_usage(folder).free:
+        raise ConfigError(
+            f"There is not enough space in {folder.parent} to extract {size:,} bytes. Set TMPDIR to a directory with"
+            " more free space."
+        )
+    if any(entry.flag_bits & _ENCRYPTED for entry in entries):
+        raise ConfigError(f"The zip file is encrypted. {_UNPACK}")
+    if any(entry.compress_type not in (ZIP_STORED, ZIP_DEFLATED) for entry in entries):
+        raise ConfigError(f"The zip file uses a compression method other than Deflate. {_UNPACK}")
+
+
+def _require_no_gaps(file: io.FileIO, entries: list[ZipInfo], list_offset: int) -> None:
+    """A program that unpacks a stream would also find an unlisted entry between the listed entries."""
+    end = 0
+    for offset, size in sorted((entry.header_offset, entry.compress_size) for entry in entries):
+        _require_adjacent(end, min(offset, list_offset))
+        file.seek(min(offset, list_offset))
+        end = offset + _LOCAL_HEADER.size + sum(_LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size))) + size
+    _require_adjacent(end, list_offset)
+
+
+def _require_adjacent(end: int, start: int) -> None:
+    if start - end not in range(_DESCRIPTOR_BYTES_MAX + 1):
+        raise BadZipFile("entries overlap or have unexpected data between them")
+
+
+def _files(entries: list[ZipInfo]) -> dict[ZipInfo, PurePosixPath]:
+    """The name of each file, without Finder's metadata."""
+    files: dict[ZipInfo, PurePosixPath] = {}
+    taken: dict[str, tuple[PurePosixPath, ZipInfo | None]] = {}
+    for entry in entries:
+        name = _checked_name(entry)
+        if entry.filename.endswith(("/", "\\")):
+            continue
+        for owner in ((name, entry), *((parent, None) for parent in name.parents)):
+            first = taken.setdefault(_folded(str(owner[0])), owner)
+            if first != owner:
+                raise _unsafe(owner[0], f"collides with {str(first[0])!r:.200}")
+        if not _OF_FINDER.search(str(name)):
+            files[entry] = name
+    return files
+
+
+def _checked_name(entry: ZipInfo) -> PurePosixPath:
+    name, extra = entry.orig_filename.replace("\\", "/"), memoryview(entry.extra)
+    if _ESCAPING.search(name):
+        raise _unsafe(name, "points outside the extraction directory")
+    if name.count("/") > DEPTH_MAX:
+        raise _unsafe(name, f"is nested more than {DEPTH_MAX} directories deep")
+    if stat.S_IFMT(entry.external_attr >> 16) not in (0, stat.S_IFREG, stat.S_IFDIR):
+        raise _unsafe(name, "is a link or a special file")
+    while extra[3:]:
+        kind, size = struct.unpack_from("<HH", extra)
+        second = bytes(extra[9 : 4 + size]).decode().replace("\\", "/") if kind == _UNICODE_PATH else name
+        if _NOT_ASCII.sub("?", second) != _NOT_ASCII.sub("?", name):
+            raise _unsafe(name, f"has the conflicting alternate name {second!r:.200}")
+        extra = extra[4 + size :]
+    # Finder writes UTF-8 without the flag for it.
+    with suppress(UnicodeError):
+        name = name.encode("cp437").decode()
+    return PurePosixPath(name)
+
+
+def _folded(name: str) -> str:
+    """Equal for names that Windows or macOS takes for one file."""
+    folded = unicodedata.normalize("NFKD", _IGNORED_BY_HFS.sub("", name)).upper().casefold()
+    return "/".join(part.rstrip(". ") for part in folded.split("/"))
+
+
+def _report_folder(names: Collection[PurePosixPath]) -> PurePosixPath:
+    folders = sorted(name.parent for name in names if name.name == "statement.json")
+    if not folders:
+        raise ConfigError(
+            "The zip file does not contain statement.json. Specify a zip file that contains a directory created by"
+            " `comity audit` or `comity usage`."
+        )
+    if folders[1:]:
+        raise ConfigError(
+            f"The zip file contains multiple reports, including {folders[0]}/ and {folders[1]}/. {_UNPACK}"
+        )
+    return folders[0]
+
+
+def _checked_target(name: PurePosixPath, root: PurePosixPath) -> str:
+    """The path of a file in the temporary folder. Refuses names that Windows changes, and a second page."""
+    target = str(name.relative_to(root) if name.is_relative_to(root) else OUTSIDE / name)
+    if _DEVICE.search(target):
+        raise _unsafe(name, "uses a reserved Windows device name")
+    if _UNPORTABLE.search(target):
+        raise _unsafe(name, "has a name that Windows would reject or alter")
+    if _folded(target).endswith("/report.html"):
+        raise _unsafe(name, "is a report page that is not at the top level of the report directory")
+    return os.fsdecode(target.encode())
+
+
+def _unsafe(name: object, problem: str) -> DecodeError:
+    return DecodeError(f"The entry {str(name)!r:.200} {problem}. {_ASK_FOR_REPORT}")

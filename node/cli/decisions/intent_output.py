@@ -1,0 +1,392 @@
+"""Prints intents for `comity intent show`, `list` and `explain`, `comity waiting` and `comity approve`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.cli.terminal.formatting import own_name, say_facts, short, slot_of, term, when
+from comity.node.cli.terminal.output import Console
+from comity.node.messages.escaping import named
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import column_as_written
+
+if TYPE_CHECKING:
+    from comity.node.client import ExplainAnswer, PermittedOutput
+    from comity.node.client.responses import (
+        IntentDetails,
+        IntentSummary,
+        PermittedPart,
+        PursuedIntent,
+        RequestedAsset,
+        VoteCause,
+        VoteOnClass,
+        WaitingIntent,
+    )
+
+
+FORESEEN: Final = {
+    "execute": "would be permitted",
+    "restrict": "would be permitted with restrictions",
+    "confirm": "would wait for a person to confirm",
+    "defer": "would be deferred",
+    "refuse": "would be refused",
+}
+"""The outcome that a dry run expects of a way, in words."""
+
+MODES: Final = ("refuse", "defer", "restrict", "execute")
+"""The modes that members vote for, from the lowest."""
+ASSETS_SHOWN: Final = 2
+"""Assets that one line of a list names. `show` names all of them."""
+VOTES: Final = frozenset({*MODES, "silent"})
+"""The votes in `votes`. Any other value is the code of the reason why a member gave no vote."""
+RUN_DIGITS: Final = 8
+"""Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
+ID_DIGITS: Final = 12
+"""Digits of a record's id in a list. Commands take 6 or more."""
+
+
+def slots_of(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:
+    """Return assets with their partitions, for one cell: `released`, `pooled@2026-01-01,2026-01-02`.
+
+    Of many assets, only the first are named. Those that match the pattern `wanted` come first. The assets of the member
+    `own` are named without its domain.
+    """
+    return _first_assets(rows, wanted, lambda row: _slots(row, own))
+
+
+def versions_of(rows: Iterable[RequestedAsset]) -> str:
+    """Return assets with their partitions and, if known, the generations to be made."""
+
+    def describe(row: RequestedAsset) -> str:
+        numbers = sorted(set(row["generations"]))
+        listed = ",".join(map(str, numbers))
+        count = "generation" if len(numbers) == 1 else "generations"
+        return _slots(row) + (f" {count} {listed}" if numbers else "")
+
+    return _first_assets(rows, "", describe)
+
+
+def _slots(row: RequestedAsset, own: str = "") -> str:
+    keys = [named(key) for key in row["partitions"] if key]
+    more = row["items"] - len(row["partitions"])
+    listed = ",".join(keys) + (f",... ({more} more)" if more > 0 else "")
+    return own_name(row["asset"], own) + (f"@{listed}" if listed else "")
+
+
+def _first_assets(
+    rows: Iterable[RequestedAsset], wanted: str, describe: Callable[[RequestedAsset], str]
+) -> str:
+    listed = sorted(rows, key=lambda row: not (wanted and pattern_matches(wanted, row["asset"])))
+    # "and 1 more" would be as long as most names.
+    shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
+    more = len(listed) - len(shown)
+    return ", ".join(map(describe, shown)) + (f" and {more} more" if more else "")
+
+
+def standing_in_list(row: IntentSummary) -> str:
+    """Return the standing of an intent. For an undecided one of a partner, this organization's vote is added."""
+    vote = row.get("own_vote", "")
+    return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
+
+
+def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool = False) -> None:
+    """Print the result of a dry run. With `store_supposed`, it had to assume what the outputs' store can do."""
+    from comity.node.client.json_values import plain_way
+    from comity.node.messages.reason_text import spelled
+
+    out.print(f"Expected outcome: {answer.outcome}")
+    if answer.outcome == "ungoverned":
+        out.print(
+            "  No policy covers this step, so its output is written without a decision and has no lineage."
+        )
+    if answer.tier:
+        out.print(
+            f"  assuming an execution context at trust tier {answer.tier}"
+            + (", which is typical for a governed step (change with --tier)" if answer.tier == 1 else "")
+        )
+    if store_supposed and answer.outcome != "ungoverned":
+        out.print(
+            "  assuming a store that retains versions and can isolate results (change with --irreversible"
+            " or --not-isolated)"
+        )
+    if answer.inputs_supposed:
+        out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")
+    ways = [plain_way(way) for way in answer.ways]
+    say_ways(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
+    _say_outputs(out, answer.outputs, "  ")
+    for weighed in answer.weights:
+        terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weighed.terms)
+        out.print(f"  weight of {weighed.asset}: {weighed.ppm} ppm ({terms or 'no contributing factors'})")
+        if weighed.checks:
+            out.print(f"    checks passed by its inputs: {', '.join(weighed.checks)}")
+    # Terms that differ for programs alone, for example in the output that they are about, are said once.
+    for cause in dict.fromkeys(map(spelled, answer.causes)):
+        out.print(f"  because {cause}")
+    for need in dict.fromkeys(map(spelled, answer.needs)):
+        out.print(f"  needs {need}")
+    for number, lift in enumerate(answer.lifts):
+        is_whole = all(need in lift for need in answer.needs)
+        lifted = f"would be unblocked by {' and '.join(map(spelled, lift))}"
+        out.print("  once these requirements are met, the step would run" if is_whole else f"  {lifted}")
+        # An older node does not say what it would permit.
+        for permitted in answer.lifted[number : number + 1]:
+            _say_outputs(out, permitted, "    ")
+
+
+def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) -> None:
+    from comity.node.client.json_values import plain_output
+    from comity.node.messages.reason_text import with_counting
+
+    for output in outputs:
+        columns = columns_of(plain_output(output))
+        out.print(f"{indent}{output.mode} {slot_of(output.asset, output.partition)}: {columns}")
+        for obligation in output.obligations:
+            out.print(f"{indent}  obligation: {with_counting(obligation)}")
+
+
+def say_ways(out: Console, intent: PursuedIntent) -> None:
+    """Print the way in which the work is done, the reason for it, and what was expected of each way."""
+    ways = intent.get("ways")
+    if not ways:
+        return
+    out.print(f"  execution mode {intent.get('way')}: {intent.get('way_reason')}")
+    for way in ways:
+        why = "; ".join(term(cause) for cause in way["causes"])
+        out.print(f"    {way['way']}: {FORESEEN[way['outcome']]}" + (f": {why}" if why else ""))
+
+
+def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
+    """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
+
+    Args:
+        asked: the intent. If it is given, the withheld columns are named, too.
+        beyond: the word before them.
+    """
+    if not output["columns"] and output.get("is_listed"):
+        return "no table"
+    if not output["columns"]:
+        return "all columns" if output["all_columns"] else "all columns except those in a withheld class"
+    permitted = frozenset(output["columns"])
+    withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
+    return f"columns {', '.join(output['columns'])}" + (f"; {beyond}: {withheld}" if withheld else "")
+
+
+def declared_for(asked: Any, output: PermittedPart) -> list[str]:
+    """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
+    groups = [part for part in asked.get("body", {}).get("classes", ()) if part["asset"] == output["asset"]]
+    for group in groups:
+        if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
+            return list(map(column_as_written, group["columns"]))
+    return []
+
+
+def say_intent(out: Console, intent: IntentDetails) -> None:
+    """Print one intent: who asks for what, its standing, and what is missing."""
+    from comity.node.messages.reason_text import STANDINGS
+
+    meaning = STANDINGS.get("stopped" if cannot_begin(intent) else intent["standing"], "")
+    out.print(
+        f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
+        + (f" ({meaning})" if meaning else "")
+    )
+    if newer := intent.get("replaced_by"):
+        out.print(f"  replaced by intent {newer}, because the run submitted a new request")
+    elif intent.get("outdated"):
+        out.print("  outdated: an input has a newer version, which this request does not cover")
+    out.print(
+        f"  requested at {when(intent['at'])} by {intent['requester']}, for {intent['purpose']}, in"
+        f" {intent['realm']}"
+    )
+    run = intent["body"]["run"]
+    out.print(
+        f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}, orchestrator"
+        f" {named(run['orchestrator'])}"
+    )
+    say_ways(out, intent)
+    _say_code(out, intent["body"])
+    _say_agent_sql(out, intent)
+    for group in intent["body"]["classes"]:
+        _say_class(out, group, intent)
+    for member, vote in intent.get("votes", {}).items():
+        out.print(f"  {member}: {vote}")
+    for cause in intent.get("causes", ()):
+        out.print(f"  {because_open(cause, is_open=intent['open'])} {term(cause)}")
+    for need in intent.get("needs", ()):
+        out.print(f"  needs {term(need)}")
+    for name in ("permit", "refusal"):
+        if intent.get(name):
+            out.print(f"  {name}: {intent[name]}")
+    out.print(f"  request digest: {intent['digest']}")
+    if facts := intent.get("facts"):
+        # They come last, next to the question of `comity approve`.
+        out.print("", "Summary, based on your node's records:")
+        say_facts(out, facts)
+
+
+def _say_code(out: Console, body: Any) -> None:
+    code = body["code"]
+    where = f" at {named(code['location'])}" if code.get("location") else ""
+    revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
+    out.print(f"  code {code['digest']}{where}{revision}")
+    out.print(
+        f"  credential {body['credential']}; open until {when(body['expires'])}, at most"
+        f" {body['attempts_max']} attempts"
+    )
+
+
+def _say_agent_sql(out: Console, intent: IntentDetails) -> None:
+    """Print the SQL of an agent, if it has the digest of the intent's code."""
+    from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, Statement, source_of
+
+    if intent["body"]["run"]["orchestrator"] != ORCHESTRATOR:
+        return
+    sql, digest = intent.get("statement"), intent["body"]["code"]["digest"]
+    if sql is None or Statement(bytes.fromhex(sql["salt"]), sql["text"]).digest().hex() != digest:
+        out.print("  the code is SQL, but the requester's node did not provide it")
+    else:
+        out.print(
+            "  the code is the following SQL:",
+            *(f"    | {line}" for line in sql["text"].expandtabs(4).split("\n")),
+        )
+    if any(source_of(group["asset"]) for group in intent["body"]["classes"]):
+        out.print(
+            "  A review covers only this SQL. If no one signs as its reviewer or author, the permit also"
+            " covers the agent's later queries on these table versions."
+        )
+
+
+def _say_class(out: Console, group: Any, intent: IntentDetails) -> None:
+    """Print one output asset with everything that is asked for it. Nothing is left out."""
+    classed = ", ".join(intent["data_classes"].get(group["asset"], ())) or "no data class"
+    back = "can be undone" if group["reversible"] else "cannot be undone"
+    if group["external_effect"]:
+        back = "has an external side effect that cannot be undone"
+    media = f", as {named(group['media_type'])}" if group["media_type"] else ""
+    out.print(f"  writes {group['asset']} ({classed}){media}; {back}")
+    for item in group["items"]:
+        partition = f"partition {named(item['partition'])}, " if item["partition"] else ""
+        before = f", replacing {short(item['previous'])}" if item.get("previous") else ""
+        out.print(f"    {partition}generation {item['generation']}{before}")
+        for actuation in item.get("inputs", ()):
+            _say_input(out, "      ", actuation, intent["inputs"])
+    columns = ", ".join(named(name) for name in group["columns"])
+    out.print(f"    columns {columns}" if columns else "    no columns declared")
+    for note in group.get("column_notes", ()):
+        facts = [
+            *(f"class {name}" for name in note["classes"]),
+            *(f"derived from {named(name)}" for name in note["sources"]),
+            *(f"contains the values of {named(source)}" for source in note.get("copy_of", ())),
+        ]
+        out.print(f"    column {', '.join([named(note['name']), *facts])}")
+    for actuation in group["inputs"]:
+        _say_input(out, "    ", actuation, intent["inputs"])
+    for crossing in group.get("crossings", ()):
+        source, state = crossing.get("asset") or "another coalition's data", crossing["state"]
+        classes = ", ".join(state.get("data_classes", ())) or "none"
+        out.print(
+            f"    from {source} ({short(crossing['origin'])}), according to the member's unconfirmed claim:"
+            f" owners {', '.join(state['owners'])}; classes {classes}"
+        )
+    if not (group["inputs"] or group.get("crossings") or any(item.get("inputs") for item in group["items"])):
+        out.print("    no governed inputs")
+
+
+def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
+    known = inputs.get(actuation, {"held": False})
+    if not known["held"]:
+        out.print(f"{indent}from {actuation}, which is not stored on this node")
+        return
+    out.print(
+        f"{indent}from {slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
+        f" ({short(actuation)}): owners {', '.join(known['owners']) or 'unknown'};"
+        f" classes {', '.join(known['data_classes']) or 'none'}; tier {known['tier']}"
+    )
+
+
+def is_decisive(judged: VoteOnClass, cause: VoteCause) -> bool:
+    """Return whether a cause explains the outcome of a vote, rather than adding a restriction to it.
+
+    A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
+    column is left, the rules that take columns away are the reason.
+    """
+    is_empty = any(other["code"] == "extent_empty" for other in judged["causes"])
+    if is_empty and "columns" in cause["parameters"]:
+        return True
+    return judged["mode"] not in ("refuse", "defer") or cause.get("mode") != "restrict"
+
+
+def because(judged: VoteOnClass, cause: VoteCause) -> str:
+    """Return the label that introduces a cause of a vote."""
+    return "because" if is_decisive(judged, cause) else "also restricted:"
+
+
+def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
+    """Return the words before a cause of an intent. A rule that restricts is no reason why an open intent waits."""
+    return "also restricted:" if is_open and cause["mode"] == "restrict" else "because"
+
+
+def _say_distinctions(out: Console, intent: WaitingIntent) -> None:
+    """Print the facts that distinguish a waiting intent from other intents for the same versions."""
+    # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
+    names = ("requester", "purpose", "realm", "job", *(("run", "step") if intent["intent"] else ()))
+    words = {"requester": "by", "purpose": "for", "realm": "in"}
+    values = dict(intent)
+    facts = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
+    if facts:
+        out.print(f"  {', '.join(facts)}")
+    read = [
+        f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
+        if known["asset"]
+        else f"{short(known['actuation'])}, which is not stored on this node"
+        for known in intent["inputs_differ"]
+    ]
+    if read:
+        more = f"; and {intent['inputs_differ_more']} more" if intent["inputs_differ_more"] else ""
+        out.print(f"  unlike the other waiting intents, this one reads {'; '.join(read)}{more}")
+
+
+def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
+    """Print the waiting intents of this organization, `member`, and partners' intents that its people may approve."""
+    if not rows:
+        out.print("Nothing is waiting.")
+    for intent in rows:
+        wanted = "review" if {need["code"] for need in intent["needs"]} == {"code_review"} else "approval"
+        whose = (
+            ""
+            if intent["member"] == member
+            else f" (from {intent['member']}, awaiting {wanted} by your organization)"
+        )
+        waits = f"{standing_in_list(intent)} since {when(intent['at'])}"
+        out.print(f"{versions_of(intent['assets'])}: {waits}{whose}")
+        if intent["intent"]:
+            out.print(f"  intent {intent['intent']}")
+        else:
+            # A step that could not be asked for yet has no intent. People find it by its run.
+            out.print(f"  run {named(intent['run'])}, step {named(intent['step'])}")
+        _say_distinctions(out, intent)
+        if intent["intent"]:
+            for cause in intent["causes"]:
+                out.print(f"  {because_open(cause)} {term(cause)}")
+                if cause["code"] == "approval_declined" and intent["member"] == member:
+                    out.print(
+                        f"    change the request, or withdraw it: comity intent withdraw {intent['intent']}"
+                    )
+        silent = [name for name, vote in intent["votes"].items() if vote == "silent"]
+        if silent and intent["member"] == member:
+            out.print(f"  no response from: {', '.join(silent)}")
+        without = [f"{n} ({v})" for n, v in intent["votes"].items() if v not in VOTES]
+        if without and intent["member"] == member:
+            out.print(f"  did not vote: {', '.join(without)}")
+        for need in intent["needs"]:
+            # The sentence about a copy has its own verb, and the command.
+            out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
+            if need["deed"] not in need["message"]:
+                out.print(f"    {need['deed']}")
+        if intent["goes_on_by_itself"]:
+            out.print("  resumes automatically")
+
+
+def cannot_begin(intent: IntentDetails) -> bool:
+    """Return whether an intent is permitted, and the node would refuse its start."""
+    return bool(intent.get("stopped") or intent.get("lapsed"))

@@ -1,0 +1,255 @@
+"""Words the first line of `comity why`: what became of an asset, a column, an intent or a run, and the reason.
+
+The line says only what the node has seen. An asset is *written* if a record says so, and a column was *dropped* only if
+that record names the columns of the table. `why_asset_states` reads the node's answer, and this module has the
+sentences.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from comity.node.cli.decisions.why_asset_states import (
+    DROPPED,
+    OUTDATED,
+    Effect,
+    State,
+    Verdict,
+    is_of_copy,
+    is_outdated,
+    joined,
+    verdict_on_asset,
+    verdicts_of,
+)
+from comity.node.client.problems import first_of
+from comity.node.messages.escaping import named
+
+if TYPE_CHECKING:
+    from comity.node.client.explanation_responses import Reasons
+
+REASONS_MAX: Final = 2
+"""The number of reasons in the line. The lines below it have all of them."""
+
+_FULL_STOP: Final = re.compile(r"(?<!\.)\.(?=( \[[^]]*\])?\Z)")
+"""The end of a reason's sentence, which the id of its rule may follow."""
+_SENTENCES: Final = {
+    State.REFUSED: "{} was refused",
+    State.FAILED: "The step for {} failed after it was permitted",
+    State.STOPPED: "The step for {} was stopped",
+    State.INVALIDATED: "{} was invalidated",
+    State.DEFERRED: "{} is deferred",
+    State.HELD: "{} is undecided because too few members have voted",
+    State.UNASKED: "{} is waiting, and votes cannot be requested yet",
+    State.ASKING: "{} is undecided while votes are being collected",
+    State.SEEN: "{} was requested by a partner, and this node has not received a decision",
+    State.BARRED: "{} was permitted, but the permit is no longer valid. Rerun the step",
+    State.EXPIRED: "The request for {} expired without a decision",
+    State.WITHDRAWN: "The request for {} was withdrawn before it was decided",
+    State.RECORDED: "{} was written, but its request or permit is not stored on this node",
+    State.AUDITED: "{} is in audit mode, so rules are not enforced and writes are not recorded",
+    State.UNGOVERNED: (
+        "{} is not governed. No policy covers it, so Comity does not evaluate or record its writes"
+    ),
+    State.UNKNOWN: "{} is governed, but this node has no record of any request or write for it",
+}
+_UNWRITTEN: Final = {
+    State.SERVED: "and was read for queries without storing a version",
+    State.OFFERED: "but only to be read for pooled queries",
+    State.BEGUN: "and its step has started, but no write has been recorded",
+    State.LAPSED: "but the permit has expired and no write has been recorded",
+    State.PERMITTED: "but no write has been recorded yet",
+}
+_WRITTEN: Final = (State.WRITTEN, State.TAINTED, State.INVALIDATED)
+_UNSEEN: Final = "Comity did not observe the columns of this version."
+_CHECKED: Final = "Comity did not modify the table, and only checked that it complies with the permit."
+_UNLISTED: Final = "it is not in the export's allowlist"
+_IF_RENAMED: Final = (
+    "If this column was renamed before it was classified, its values may still be present under another name."
+)
+_FATES: Final = {
+    DROPPED: "drops",
+    "masked": "masks",
+    "pseudonymized": "pseudonymizes",
+    "generalized": "generalizes",
+}
+"""The things that can happen to a column, from the strictest on."""
+
+
+def first_line(answers: Sequence[Reasons]) -> str:
+    """Answer the question in one line, from the answers of one coalition or of several."""
+    first = answers[0]
+    if any("realm" not in answer for answer in answers):
+        return "The node is running an older version of Comity. Restart it to get a one-line summary."
+    if first["what"] != "asset":
+        return _run_line(answers)
+    if column := next((answer["column"] for answer in answers if answer["column"]), ""):
+        line = _column_line(joined(verdict_on_asset(answer, of_version=True) for answer in answers), column)
+        return f"{line.replace(f' {OUTDATED}', '')} {OUTDATED}" if any(map(is_outdated, answers)) else line
+    return _asset_line(joined(map(verdict_on_asset, answers)))
+
+
+def _run_line(answers: Sequence[Reasons]) -> str:
+    """Name the asset of a run or an intent that has the worst state, and count the assets that were written."""
+    first, by_slot = answers[0], dict[tuple[str, str], list[Verdict]]()
+    for verdict in (part for answer in answers for part in verdicts_of(answer)):
+        by_slot.setdefault((verdict.asset, verdict.step), []).append(verdict)
+    verdicts = [joined(parts) for parts in by_slot.values()]
+    run = f"Run {named(first['name'])}" if first["what"] == "run" else ""
+    refusals = [row for answer in answers for row in answer["refused"] if not is_of_copy(row)]
+    failed = {part.step for part in verdicts if part.state <= State.STOPPED or part.state is State.WRITTEN}
+    if run and (others := [row for row in refusals if row["step"] not in failed]):
+        where = f"at step {named(others[0]['step'])}" if others[0]["step"] else "before its first step"
+        if not any(verdict.state in (State.REFUSED, State.FAILED) for verdict in verdicts):
+            return _because(f"{run} was stopped {where}", [others[0]["message"].partition("\n")[0]])
+    if not verdicts:
+        return f"{run} has no intents on this node."
+    verdicts = [part for part in verdicts if part.state not in (State.SERVED, State.OFFERED)] or verdicts
+    worst = min(verdicts, key=lambda verdict: (verdict.state, not verdict.effects))
+    if len(verdicts) == 1 or any(answer["intents_more"] for answer in answers):
+        return f"{run}: {_asset_line(worst)}" if run else _asset_line(worst)
+    written = sum(part.state in _WRITTEN for part in verdicts)
+    count = f"{run or 'The step'} has recorded writes for {written} of {len(verdicts)} requested assets."
+    return count if worst.state is State.WRITTEN and not worst.effects else f"{count} {_asset_line(worst)}"
+
+
+def _asset_line(verdict: Verdict) -> str:
+    from comity.protocol.pooling.records import is_answer
+
+    name, limits = verdict.label, _restrictions_phrase(verdict.effects)
+    reasons = [reason for effect in verdict.effects for reason in effect.reasons]
+    if len(set(reasons)) > REASONS_MAX:
+        # Some of the rules would seem to explain all effects.
+        reasons = ["several rules apply"]
+    if verdict.state in _SENTENCES:
+        line = _because(_SENTENCES[verdict.state].format(name), verdict.reasons)
+    elif verdict.state in _UNWRITTEN:
+        line = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
+    elif not limits and is_answer(verdict.asset):
+        line = f"{name} was written as the response to a pooled query."
+    elif not limits:
+        line = f"{name} was written without restrictions."
+    elif verdict.is_checked:
+        line = _because(f"{name} was permitted{limits}", reasons) + f" {_CHECKED}"
+    elif verdict.columns:
+        line = _because(f"{name} was written{limits}", reasons)
+    else:
+        line = _because(f"{name} was permitted{limits}, and written", reasons) + f" {_UNSEEN}"
+    return " ".join((line, *dict.fromkeys(sentence for _, sentence in verdict.copies), *verdict.notes))
+
+
+def _restrictions_phrase(effects: Iterable[Effect]) -> str:
+    """Say how a permit restricts a table, as the end of a sentence."""
+    names: dict[str, list[str]] = {}
+    for effect in _strictest(effects):
+        names.setdefault(effect.fate, []).append(named(effect.column))
+    parts: list[str] = []
+    for fate, columns in names.items():
+        listed = f"the {'columns' if len(columns) > 1 else 'column'} {first_of(columns)}"
+        parts.append(
+            f"without {listed}" if fate == DROPPED else f"with {listed} {fate}" if fate in _FATES else fate
+        )
+    return f" {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else "".join(f" {p}" for p in parts)
+
+
+def _strictest(effects: Iterable[Effect]) -> list[Effect]:
+    """Keep the strictest effect on each column, and each effect on rows once."""
+    ranks = {fate: rank for rank, fate in enumerate(_FATES)}
+    strictest: dict[str, Effect] = {}
+    for effect in sorted(effects, key=lambda effect: ranks.get(effect.fate, len(ranks))):
+        strictest.setdefault(effect.column.casefold() or effect.fate, effect)
+    return list(strictest.values())
+
+
+def _column_line(verdict: Verdict, column: str) -> str:
+    name, asset, key = named(column), verdict.label, column.casefold()
+    is_written = verdict.state in _WRITTEN
+    if not is_written and verdict.state not in _UNWRITTEN:
+        return f"There is no record of what happened to the column {name}. {_asset_line(verdict)}"
+    about = [effect for effect in verdict.effects if effect.column.casefold() == key]
+    fate = next((effect.fate for effect in _strictest(about)), "")
+    reasons = [reason for effect in about if effect.fate == fate for reason in effect.reasons]
+    takes_any = not verdict.declared and not verdict.is_listed
+    is_declared = takes_any or key in {other.casefold() for other in verdict.declared}
+    undeclared = _UNLISTED if verdict.is_listed else "neither the asset definition nor any policy lists it"
+    copies = [sentence for copy, sentence in verdict.copies if copy.casefold() == key]
+    permit = f"The permit for {asset}"
+    if not verdict.columns:
+        if fate:
+            answer = _because(f"{permit} {_FATES[fate]} the column {name}", reasons)
+        elif not is_declared:
+            answer = f"{permit} does not include the column {name}: {undeclared}."
+        elif verdict.declared:
+            answer = f"{permit} allows the column {name}."
+        else:
+            answer = (
+                f"The records for {asset} do not mention a column named {name}, and the permit does not"
+                " forbid it."
+            )
+        answer += f" {_UNSEEN}" if is_written else " No write has been recorded."
+    elif fate and verdict.is_checked:
+        answer = f"{permit} does not allow the column {name}, which was absent when Comity checked the table"
+        answer = _because(answer, reasons)
+    elif fate:
+        answer = _fate_line(verdict, column, fate, reasons)
+    elif key in {other.casefold() for other in verdict.columns}:
+        answer = f"The column {name} of {asset} was kept."
+    elif copies:
+        answer = f"{asset} has no column named {name}."
+    else:
+        cause = _cause_of_absence(verdict) if is_declared else undeclared
+        answer = (
+            f"{asset} has no column named {name}: {cause}. Its columns are"
+            f" {first_of([*map(named, verdict.columns)])}."
+        )
+    invalidated = ["This version was invalidated."] if verdict.state is State.INVALIDATED else []
+    return " ".join((answer, *copies, *invalidated))
+
+
+def _cause_of_absence(verdict: Verdict) -> str:
+    """Why a version lacks a column that no rule of the verdict names."""
+    if verdict.is_checked:
+        return "it was absent when Comity checked the table"
+    if verdict.unnamed:
+        return (
+            "either it is one of the withheld columns whose names are not recorded, or the step did not"
+            " return it"
+        )
+    if not verdict.declared and verdict.effects:
+        return (
+            "no rule mentions it, so it is missing from an input, the step omitted it, or the SQL derived"
+            " it from a withheld column"
+        )
+    return "no rule drops it, so either it is missing from an input or the step omitted it"
+
+
+def _fate_line(verdict: Verdict, column: str, fate: str, reasons: Sequence[str]) -> str:
+    """A column is *withheld* only if the record says that the step's table had it."""
+    name, asset, key = named(column), verdict.label, column.casefold()
+    if fate != DROPPED:
+        return _because(f"The column {name} of {asset} was {fate}", reasons)
+    is_known = key in map(str.casefold, (*verdict.withheld, *verdict.lacking))
+    if verdict.unnamed is None:
+        line = _because(f"The permit for {asset} does not allow the column {name}", reasons)
+        line += " The table was written without that column."
+    elif key in map(str.casefold, verdict.withheld):
+        line = _because(f"The column {name} of {asset} was withheld", reasons)
+    else:
+        line = _because(
+            f"{asset} has no column named {name}, because the step did not return it. The permit would have"
+            " dropped it anyway",
+            reasons,
+        )
+    return line if is_known else f"{line} {_IF_RENAMED}"
+
+
+def _because(opening: str, reasons: Iterable[str]) -> str:
+    """End a sentence with its first reasons."""
+    unique = list(dict.fromkeys(reasons))
+    if len(unique) > 1:
+        clauses = [_FULL_STOP.sub("", reason) for reason in unique[:REASONS_MAX]]
+        more = " Other reasons also apply." if len(unique) > REASONS_MAX else ""
+        return f"{opening}: {'; '.join(clauses)}.{more}"
+    text = f"{opening}: {unique[0]}" if any(unique) else opening
+    return text if text.endswith(".") or _FULL_STOP.search(text) else f"{text}."

@@ -1,0 +1,413 @@
+"""Prints a coalition file for `comity coalition show` and `sign`: members, signatures, rules, a draft's changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.cli.terminal.formatting import counted, when
+from comity.node.cli.terminal.output import Console, table
+from comity.node.messages.escaping import named
+from comity.protocol.limits import LEASE_S
+
+if TYPE_CHECKING:
+    from comity.node.signing.context import Hand
+    from comity.protocol.serialization.envelope import SignedRecord
+
+ENGINE_DIGITS: Final = 16
+RULE_WARNINGS_MAX: Final = 3
+"""Warnings about rules that a member reads before it signs a draft."""
+_NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
+_MARKS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
+_STATE_LABELS: Final[Mapping[str, str]] = {"founded": "established", "gathering": "no draft yet"}
+_WORDS: Final[Mapping[str, str]] = {
+    "observation_weight": "weight of each other member's endorsement",
+    "weight_min": "minimum weight",
+    "ballots": "signatures required for a change",
+    "class": "authority class",
+    "closed": "closed data classes",
+    "column_classes": "column classes for all assets",
+    "releases": "releases to members",
+    "rules": "rule text",
+    "sealed": "sealed data classes",
+    "table": "table definition",
+}
+
+
+def say_standing(out: Console, standing: Any) -> None:
+    """Print the members of a coalition, and who has signed."""
+    number = standing["draft"] if standing["draft"] is not None else standing["epoch"]
+    state = _STATE_LABELS.get(standing["state"], standing["state"])
+    out.print(f"Coalition {standing['name']}: epoch {number}, {state}. {standing['tolerance'].capitalize()}.")
+    table(
+        out,
+        ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
+        (
+            (
+                member["member"],
+                "yes" if member["signed"] else "no",
+                node["node"].rsplit("/", 1)[-1],
+                "yes" if node["certified"] else "no",
+                " ".join(node["addresses"]) or "-",
+            )
+            for member in standing["members"]
+            for node in member["nodes"] or (_NO_NODE,)
+        ),
+        "No members yet.",
+    )
+    out.print(f"Policies: {', '.join(standing['policies']) or 'none'}. Drafted {when(standing['started'])}.")
+    if standing["unsigned"]:
+        out.print(
+            f"Waiting for signatures from {_signers_awaited(standing)}. To sign, run:",
+            "  comity coalition sign FILE",
+        )
+    elif standing["ballot"]:
+        out.print(
+            "Enough members have signed this draft. Once it is proposed, the nodes will adopt it"
+            " automatically."
+        )
+    # A member that has not signed yet certifies its node when it signs.
+    alone = [
+        node["node"]
+        for member in standing["members"]
+        for node in member["nodes"]
+        if member["signed"] and not node["certified"]
+    ]
+    if alone:
+        out.print(
+            f"No certificate yet for {', '.join(alone)}. To add one, the node's organization must sign the"
+            " file again."
+        )
+    if standing["missing"]:
+        out.print(f"The file is missing {', '.join(standing['missing'])}.")
+    if standing["complete"] and len(standing["members"]) > 1:
+        out.print("The file is complete. Each member can now join with:", "  comity coalition join FILE")
+    elif standing["complete"]:
+        out.print("The file is complete.")
+    if standing["fingerprint"] and standing["state"] == "founded":
+        out.print(f"Roots fingerprint (compare it over a separate channel): {standing['fingerprint']}")
+
+
+def _signers_awaited(standing: Any) -> str:
+    """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
+    own = standing["own_missing"]
+    others = [member for member in standing["unsigned"] if member not in own]
+    if not standing["ballot"] or not others:
+        return ", ".join(standing["unsigned"])
+    wanted = f"some of {', '.join(others)} ({standing['needed']} members must sign in total)"
+    return f"{', '.join(own)}, and from {wanted}" if own else wanted
+
+
+def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
+    """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
+    for warning in warnings[:most]:
+        place = f":{warning['line']}:{warning['column']}" if warning["line"] else ""
+        hint = f" ({warning['hint']})" if warning["hint"] else ""
+        out.print(f"{warning['file']}{place}: warning: {warning['message']} [{warning['code']}]{hint}")
+    if most is not None and len(warnings) > most:
+        out.print(
+            f"{counted(len(warnings) - most, 'more warning')} not shown. To see all warnings, run:",
+            "  comity coalition show FILE --json",
+        )
+
+
+def say_drafted(console: Console, hand: Hand, value: Any) -> None:
+    """Print the state of a new draft, and who has to sign it."""
+    say_warnings(console, value["warnings"])
+    say_standing(console, value)
+    say_next(console, hand, value)
+
+
+def say_next(console: Console, hand: Hand, value: Any) -> None:
+    """Print the next step after an epoch was drafted."""
+    if value["ballot"]:
+        if value["own_missing"]:
+            console.print(f"First, send {value['file']} to {', '.join(value['own_missing'])}.")
+            console.print("Each recipient must sign it with `comity coalition sign` and send it back.")
+        console.print(
+            "Next, propose the draft:", f"  comity coalition propose {value['file']} --home {hand.home.word}"
+        )
+        console.print("The nodes will distribute the draft and adopt it once enough members have signed.")
+        return
+    if not value["unsigned"]:
+        # In a coalition of one, nobody else has to see the draft.
+        console.print(
+            "Next, activate the change:", f"  comity coalition join {value['file']} --home {hand.home.word}"
+        )
+        return
+    console.print(f"Next, send {value['file']} to {', '.join(value['unsigned'])}.")
+    console.print(
+        "Each member must review it, sign it, and send it back:",
+        "  comity coalition show FILE",
+        "  comity coalition sign FILE",
+    )
+    if value["epoch"] is not None:
+        console.print(
+            "Alternatively, have the nodes distribute the draft:",
+            f"  comity coalition propose {value['file']}",
+        )
+
+
+# Rules and classification
+
+
+def say_governance(out: Console, governance: Any, *, full: bool = False) -> None:
+    """Print the rules by which an epoch decides. `full` adds their text."""
+    out.print(f"Rules for epoch {governance['epoch']}")
+    members, faults = counted(governance["n"], "member"), counted(governance["f"], "faulty member")
+    out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
+    signers = "a quorum of members" if governance["ballots"] else "all members"
+    out.print(f"  Changes must be signed by {signers}")
+    out.print(f"  Reference value publishers: {', '.join(governance['publishers']) or 'none'}")
+    out.print(f"  Policy engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}")
+    if not governance["engine_accepted"]:
+        out.print(
+            "    This version of Comity uses a different policy engine, so votes from a node running it are"
+            " ignored."
+        )
+    for missing in governance["missing"]:
+        out.print(f"  Cannot show {missing}, because it is missing from the file.")
+    table(
+        out,
+        ("  AUTHORITY CLASS", "WEIGHT (ppm)", "PARENT CLASS", "ISSUED BY"),
+        (
+            (f"  {c['name']}", c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members")
+            for c in governance["classes"]
+        ),
+        "  No authority classes.",
+    )
+    for policy in governance["policies"]:
+        _say_policy(out, policy, full=full)
+
+
+def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
+    out.print("")
+    observers = f" Observers: {', '.join(policy['observers'])}." if policy["observers"] else ""
+    out.print(
+        f"Policy {policy['name']}: An intent requires a weight of at least {policy['weight_min']} ppm. Each"
+        f" endorsement from another member adds {policy['observation_weight']} ppm.{observers}"
+    )
+    table(
+        out,
+        ("  RULE", "MODE", "ACTIONS", "REASON", "REQUIRES"),
+        (
+            (
+                f"  {rule['id']}",
+                rule["mode"],
+                ", ".join(rule["actions"]),
+                rule["reason"] or ("always" if rule["always"] else "-"),
+                "; ".join((*rule["needs"], *rule["obliges"])) or "-",
+            )
+            for rule in policy["rules"]
+        ),
+        "  No rules are defined, so every step is refused.",
+    )
+    for rule in policy["rules"]:
+        if rule["sentence"]:
+            out.print(f"  Message for rule {rule['id']}: {rule['sentence']}")
+    for problem in policy["problems"]:
+        out.print(f"  Compilation error: {problem}")
+    table(
+        out,
+        ("  ASSETS", "DATA CLASS", "ROWS GROUPED BY", "COLUMNS"),
+        ((f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a)) for a in policy["assets"]),
+        "  This policy does not govern any assets.",
+    )
+    table(
+        out,
+        ("  PURPOSE", "REQUIRED COLUMNS", "EXECUTION MODES"),
+        (
+            (
+                f"  {p['name']}",
+                ", ".join(map(named, p["columns"])) or "-",
+                ", ".join(map(named, p["ways"])) or "staged",
+            )
+            for p in policy["purposes"]
+        ),
+        "  No purposes.",
+    )
+    if policy["releases"]:
+        rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
+        table(out, ("  RELEASED CLASS", "RECIPIENTS", "APPROVED BY"), rows, "")
+    if policy.get("closed"):
+        out.print(f"  Closed classes (only allowlisted columns are exported): {', '.join(policy['closed'])}.")
+    if policy.get("column_classes"):
+        out.print(f"  Column classes for all assets: {_classes(policy['column_classes'])}.")
+    if policy.get("sealed"):
+        out.print(f"  Sealed classes: {', '.join(policy['sealed'])}.")
+    for recognition in policy.get("recognises", ()):
+        out.print(f"  Recognizes coalition {_recognition(recognition)}.")
+    for terms in policy.get("tables", ()):
+        out.print(
+            f"  Table {terms['name']} (for pooled queries):", *(f"    {line}" for line in terms["words"])
+        )
+    if full:
+        out.print(f"  Full rule text for {policy['name']}:")
+        for line in policy["text"].splitlines():
+            out.print(f"    {line}")
+
+
+def _recognition(entry: Any) -> str:
+    classes = ", ".join(f"{theirs} as {ours}" for theirs, ours in entry["classes"].items())
+    until = f", until {when(entry['until'])}" if entry["until"] else ""
+    return (
+        f"{named(entry['name'])} from its epoch {entry['epoch']} onward, up to tier {entry['tier']}{until};"
+        f" class mapping: {classes}; fingerprint (confirm it with one of that coalition's members):"
+        f" {entry['fingerprint']}"
+    )
+
+
+def _columns(asset: Any) -> str:
+    parts = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
+    parts += _export_lines(asset["export"]) if "export" in asset else []
+    parts.append(_classes(asset.get("column_classes", ())))
+    parts += [f"unchanged entries in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
+    return "; ".join(filter(None, parts)) or "-"
+
+
+def _classes(columns: Iterable[Any]) -> str:
+    by_class: dict[str, list[str]] = {}
+    for column in columns:
+        by_class.setdefault(column["class"], []).append(named(column["name"]))
+    return "; ".join(
+        f"{data_class} (if present): {', '.join(names)}" for data_class, names in by_class.items()
+    )
+
+
+def _export_lines(export: Any) -> list[str]:
+    lines = {
+        "keep_personal": "personal but allowed for export",
+        "plain": "not personal",
+        "replaced": "replaced",
+        "withhold": "withheld",
+    }
+    stated = [
+        f"{words}: {', '.join(map(named, export[line]))}" for line, words in lines.items() if export[line]
+    ]
+    has_decided = any(export[line] for line in ("keep_personal", "plain", "replaced"))
+    if has_decided and export["lifts"]:
+        stated.append(f"rules that do not apply to these columns: {', '.join(map(named, export['lifts']))}")
+    kept = "all columns" if export["keep"] == ["*"] else ", ".join(map(named, export["keep"])) or "empty"
+    return [f"allowlist: {kept}", *stated]
+
+
+def _recipients(release: Any) -> str:
+    return "all members" if "*" in release["recipients"] else ", ".join(release["recipients"])
+
+
+def _approvals(release: Any) -> str:
+    approvers = ", ".join(release["approvals"]) or "-"
+    return f"{approvers}, for each version" if "each_version" in release else approvers
+
+
+# What a draft changes
+
+
+def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
+    """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
+    if not changes:
+        out.print(f"No changes from epoch {before}, apart from the signatures.")
+        return
+    out.print(f"Changes from configuration version (epoch) {before} (+ added, - removed, ~ changed):")
+    for change in changes:
+        what = f"{_WORDS.get(change['what'], change['what'])} {change['name']}".rstrip()
+        note = f" ({change['note']})" if "note" in change else ""
+        out.print(f"  {_MARKS[change['change']]} {what}{note}")
+        for mark, value in zip("-+", _without_common_names(change), strict=True):
+            for line in _lines(change["what"], value):
+                out.print(f"      {mark} {line}")
+
+
+def _without_common_names(change: Any) -> Sequence[Any]:
+    """Return the values before and after a change. Among many `column_classes`, nobody would see one that is gone."""
+    values = change["before"], change["after"]
+    if change["what"] == "table":
+        lines: list[list[str]] = [value["words"] if value else [] for value in values]
+        return ["\n".join(line for line in own if line not in other) for own, other in (lines, lines[::-1])]
+    if change["what"] == "column_classes":
+        return [[name for name in own if name not in other] or None for own, other in (values, values[::-1])]
+    if (change["what"], change["change"]) != ("asset", "changed"):
+        return values
+    old, new = (value.get("column_classes", ()) for value in values)
+    common = [column for column in old if column in new]
+    return [
+        value | {"column_classes": [name for name in names if name not in common], "unchanged": len(common)}
+        for value, names in zip(values, (old, new), strict=True)
+    ]
+
+
+def _lines(what: str, value: Any) -> list[str]:
+    """Return a value before or after the change, as one line for each part."""
+    if value in ("", None):
+        return []
+    if what in _WRITTEN:
+        return [_WRITTEN[what](value)]
+    if isinstance(value, str):
+        return value.splitlines()
+    if isinstance(value, list):
+        listed: list[Any] = [*value]
+        return [", ".join(map(str, listed)) or "none"]
+    return [str(value)]
+
+
+_UNBOUND: Final = {
+    None: "",
+    True: "; all members can read versions that have no content hash",
+    False: "; no one can read versions that have no content hash",
+}
+
+_WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
+    "asset": lambda a: (
+        (f"data class {a['data_class']}; rows grouped by {a['rows_by'] or '-'}; columns {_columns(a)}")
+        + _UNBOUND[a["unbound"]]
+    ),
+    "ballots": lambda value: "a quorum of members" if value else "all members",
+    "class": lambda c: (
+        f"weight {c['weight']} ppm; parent class {c['within'] or '-'}; issued by"
+        f" {', '.join(c['issuers']) or 'all members'}"
+    ),
+    "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
+    "member": lambda m: f"namespaces {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
+    "purpose": lambda p: (
+        f"columns {', '.join(map(named, p['columns'])) or '-'}"
+        + (f"; execution modes {', '.join(map(named, p['ways']))}" if p["ways"] else "")
+    ),
+    "recognition": _recognition,
+    "releases": lambda value: (
+        "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
+        or "no restrictions on copies"
+    ),
+    "closed": lambda value: ", ".join(value) or "none",
+    "column_classes": lambda value: _classes(value) or "none",
+    "sealed": lambda value: ", ".join(value) or "none",
+    "observation_weight": lambda value: f"{value} ppm",
+    "weight_min": lambda value: f"{value} ppm",
+}
+
+
+def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
+    """Name the data that votes will refuse as an input, if the epoch was drafted longer ago than its engine allows.
+
+    Spec: docs/spec/lineage.md section 3, row 4a. A genesis follows no epoch, so nothing was made before it.
+    """
+    from comity.attestation.bundles.engine_ids import ENGINES
+    from comity.node.coalition.epoch_signing import epoch_of
+    from comity.node.signing.context import now
+    from comity.protocol.decision_inputs.editions import BOUNDS, engine_for
+
+    if epoch is None or epoch.header.number == 0:
+        return
+    body, before = epoch_of(epoch), epoch.header.number - 1
+    started = body.started
+    # Finding the engine takes a third of a second, and most drafts are signed within ten minutes.
+    late_s = BOUNDS[engine_for(body.engines, ENGINES)[1]].late_s if now() > started + LEASE_S else LEASE_S
+    if now() <= started + late_s:
+        return
+    out.print(
+        f"Epoch {before + 1} was drafted at {when(started)}. Steps continue to run under epoch {before}"
+        " until all members have signed it.",
+        f"Once epoch {before + 1} takes effect, partners will refuse to accept as inputs any outputs created"
+        f" under epoch {before} between {when(started + late_s)} and now, until those outputs are"
+        " materialized again. If such an output has inputs from the same period, rematerialize the inputs"
+        " first.",
+    )

@@ -1,0 +1,451 @@
+"""The inviter's side of `comity coalition invite`: prints codes, waits for newcomers, and drafts the epoch.
+
+The inviter's signature under the draft leaves only after the newcomer has signed.
+
+Spec: docs/spec/invitations.md section 4.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import key_id, merge_signatures
+from comity.attestation.bundles.roots import fingerprint
+from comity.gossip.invitees import guest_key
+from comity.node.cli.membership import invitation_steps as steps
+from comity.node.cli.membership.coalition_proposals import DAYS, require_open, submit_draft
+from comity.node.cli.membership.draft_consequences import consequences
+from comity.node.cli.membership.invitation_rules import Founding
+from comity.node.cli.terminal.formatting import when
+from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.options import SigningOptions
+from comity.node.cli.terminal.output import print_json, warn
+from comity.node.cli.terminal.progress import work
+from comity.node.client.governance_schemas import InvitationForm
+from comity.node.client.problems import Refused
+from comity.node.clock import DAY_S
+from comity.node.coalition import epoch_signing as drafts
+from comity.node.coalition.cards import Card, read_card, require_distinct
+from comity.node.coalition.coalition_file import CoalitionFile, format_coalition
+from comity.node.coalition.file_verification import verified
+from comity.node.coalition.invitation_code import FINGERPRINT_BYTES, SECRET_BYTES, Code, format_code, seed_of
+from comity.node.coalition.invitation_messages import (
+    Folder,
+    Founders,
+    Introduction,
+    Invitation,
+    Offer,
+    Request,
+)
+from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.name_warnings import epoch_warnings
+from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.signed_successors import keep_to_successor
+from comity.node.node_dir.address import is_local
+from comity.node.signing.context import Hand, decoded, now
+from comity.protocol.bodies.governance import Member
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
+from comity.protocol.serialization.envelope import Signature, SignedRecord
+from comity.protocol.serialization.identifiers import MemberId, has_form
+
+LOOK_EVERY_S: Final = 0.1
+"""Seconds between two looks at the node's note of the invitation."""
+FILE_BYTES_MAX: Final = FRAME_BYTES_MAX * 7 // 8
+"""The coalition file travels in one message, and grows by the draft and its signatures."""
+
+
+@dataclass(frozen=True, slots=True)
+class _OpenCode:
+    """A code that the node answers. `context` is that of the newcomer's introduction, and `via` is the relay."""
+
+    code: Code
+    folder: Folder
+    context: bytes
+    via: str
+
+    def offer(self, author: Author, own: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+        """Give the newcomer the draft, without the inviter's signature."""
+        blank = tuple(replace(signature, value=bytes(len(signature.value))) for signature in draft.signatures)
+        offered = format_coalition(replace(file, draft=replace(draft, signatures=blank)))
+        self.folder.write(Offer(Introduction.of(own, author.signer, self.context + draft.id), offered))
+
+
+@contextmanager
+def _open_code(
+    hand: Hand, own: Card, held: CoalitionFile | None, until: int, founder: str | None = None
+) -> Generator[_OpenCode]:
+    secret = secrets.token_bytes(SECRET_BYTES)
+    key = guest_key(seed_of(secret))
+    folder = Folder.of(hand.home, key)
+    with folder.attended():
+        way = hand.operator().invite(InvitationForm(key.hex(), until, hand.asks if held else ""))
+        pin = (fingerprint(held.roots()) if held else key_id(own.organization_key))[:FINGERPRINT_BYTES]
+        via_key, addresses = bytes.fromhex(way["via_key"]) or None, tuple(way["addresses"])
+        code = Code(own.transport_key, via_key, addresses, pin, until, secret, founder)
+        yield _OpenCode(code, folder, key + own.transport_key, way["via"])
+
+
+def run_invitation(
+    at: SigningOptions, founding: Founding | None, minutes: int, expect_key: str, automation: str
+) -> None:
+    """Print a code, and take the newcomer through to the coalition, or to the proposal that admits it."""
+    hand, expected = at.hand(), steps.expected_digits(at, expect_key)
+    if founding is None:
+        hand = _admitting_coalition(at, hand)
+    else:
+        _require_foundable(hand, founding, automation)
+    held = hand.coalition() if founding is None else None
+    author = hand.organization(at.organization_key, held.coalition if held else None)
+    own = _card_of(hand, author, held)
+    until = now() + 60 * minutes
+    with _open_code(hand, own, held, until) as opened:
+        _say_code(at, opened.code, own, opened.via)
+        _, request = _await_request(at, {"the invitee": opened.folder}, until, to_sign=False)
+        card = request.newcomer.proven(opened.context)
+        domains = ", ".join(card.namespaces)
+        _say_arrived(at, card, f"{card.member} has used the code. It will write assets under {domains}.")
+        if founding is not None:
+            founding = founding.for_newcomers(at, {card.member: request.edition})
+        steps.require_compared(at, own, card, expected, f"do you want to admit {card.member}")
+        file, draft = _draft_and_sign(hand, author, own, [card], founding)
+        _say_draft(at, hand, file, card.member)
+        opened.offer(author, own, file, draft)
+        _, request = _await_request(at, {card.member: opened.folder}, until, to_sign=True)
+        file = _with_signature(file, draft, card, request)
+        if founding is None:
+            _propose(at, hand, file, card.member)
+            return
+        joined = steps.join_with_file(hand, file)
+    steps.finish(at, hand, joined, automation)
+    founding.keep_files(at)
+
+
+def invite_founders(
+    at: SigningOptions,
+    founding: Founding,
+    names: list[str],
+    minutes: int,
+    expected: bytes | None,
+    automation: str,
+) -> None:
+    """Print a code for each named newcomer, and found the coalition with all of them, or not at all."""
+    hand = at.hand()
+    _require_newcomers(names, hand.config().member)
+    _require_foundable(hand, founding, automation)
+    author = hand.organization(at.organization_key, None)
+    own, until = _card_of(hand, author, None), now() + 60 * minutes
+    with ExitStack() as stack:
+        codes = {name: stack.enter_context(_open_code(hand, own, None, until, name)) for name in names}
+        _say_codes(at, codes)
+        cards, editions = _await_cards(at, codes, until)
+        founding = founding.for_newcomers(at, editions)
+        members = tuple(card.entry().member() for card in (own, *cards.values()))
+        _announce(codes, Founders(members))
+        compared = steps.show_founders(at, members)
+        _report_stage(
+            at, {"stage": "gathered", "members": [own.member, *cards], "fingerprint": compared.hex()}
+        )
+        steps.require_same_fingerprint(
+            compared, expected, f"do you want to create {founding.name} with these members"
+        )
+        file, draft = _draft_and_sign(hand, author, own, list(cards.values()), founding)
+        _say_draft(at, hand, file, "each invitee")
+        for opened in codes.values():
+            opened.offer(author, own, file, draft)
+        for name, request in _replies(at, codes, until, members):
+            file = _with_signature(file, file.draft or draft, cards[name], request)
+            _report_stage(at, {"stage": "signed", "member": name}, f"{name} has signed.")
+        joined = steps.join_with_file(hand, file)
+    steps.finish(at, hand, joined, automation)
+    founding.keep_files(at)
+
+
+def _require_newcomers(names: list[str], inviter: str) -> None:
+    for name in names:
+        if not has_form(name, MemberId):
+            raise ConfigError(
+                f"Invalid value for --member: {name}. Specify one organization's domain, in lowercase."
+            )
+        if name == inviter:
+            raise ConfigError(
+                f"--member {name} is your own organization. Specify only the organizations that you want to"
+                " invite."
+            )
+        if names.count(name) > 1:
+            raise ConfigError(
+                f"--member {name} was specified more than once. Specify each invitee only once."
+            )
+    if len(names) >= MEMBERS_MAX:
+        raise ConfigError(
+            f"Too many invitees. A coalition can have at most {MEMBERS_MAX} members including you, so you"
+            f" can invite up to {MEMBERS_MAX - 1}."
+        )
+
+
+def _require_foundable(hand: Hand, founding: Founding, automation: str) -> None:
+    names = [held.file.name for held in taken_part_in(hand.home) if held.belonging.part == "member"]
+    if founding.name in names:
+        raise ConfigError(
+            f"You already belong to a coalition named {founding.name}. To invite a member to it, omit --name."
+        )
+    steps.classes_for(hand.config().member, founding.taxonomy, automation)
+
+
+def _await_cards(
+    at: SigningOptions, codes: dict[str, _OpenCode], until: int
+) -> tuple[dict[str, Card], dict[str, int]]:
+    """Wait for each newcomer's card and edition. Raise `Refused` if an organization has used another one's code."""
+    cards: dict[str, Card] = {}
+    editions: dict[str, int] = {}
+    for name, request in _replies(at, codes, until, ()):
+        card = cards[name] = request.newcomer.proven(codes[name].context)
+        if card.member != name:
+            raise Refused(
+                "invitation_used",
+                f"{card.member} used the code that was issued for {name}, so the coalition was not created.",
+                hint=(
+                    "Someone has copied the code. Create a new invitation, and send the codes over a"
+                    " different channel."
+                ),
+            )
+        editions[name] = request.edition
+        _say_arrived(at, card, f"{name} has used its code.")
+    return dict(sorted(cards.items())), editions
+
+
+def _announce(codes: dict[str, _OpenCode], founders: Founders) -> None:
+    for opened in codes.values():
+        opened.folder.write(founders)
+
+
+def _replies(
+    at: SigningOptions, codes: dict[str, _OpenCode], until: int, members: tuple[Member, ...]
+) -> Generator[tuple[str, Request]]:
+    """Yield each newcomer's request as it comes: its first; or once `members` are known, its answer to the draft."""
+    awaited = {name: opened.folder for name, opened in codes.items()}
+    while awaited:
+        _announce(codes, Founders(members, tuple(awaited)))
+        name, request = _await_request(at, awaited, until, to_sign=bool(members))
+        del awaited[name]
+        yield name, request
+
+
+def _admitting_coalition(at: SigningOptions, hand: Hand) -> Hand:
+    """The coalition that the newcomer is to enter: the named one, or the only one with partners.
+
+    Raises:
+        ConfigError: it has no partners, or cannot take a member now.
+    """
+    joined = [entry for entry in taken_part_in(hand.home) if entry.belonging.part == "member"]
+    shared = [entry for entry in joined if len(entry.file.in_force) > 1]
+    if len(shared) == 1 and not at.coalition:
+        hand = hand.within(shared[0].file.coalition)
+    if not shared or len(hand.coalition().in_force) == 1:
+        raise ConfigError(
+            "You cannot invite a partner to your single-member coalition, because the partner could then"
+            " access all of your internal records. Select a coalition that already has partners, or create"
+            " a new one:",
+            command="comity coalition invite --name NAME --asset ASSET",
+        )
+    running().home, held = hand.home, hand.coalition()
+    hand = hand.within(held.coalition)
+    if hand.home not in [entry.home for entry in shared]:
+        raise ConfigError(f"You no longer participate in {held.name}.")
+    if hand.home.coalition.stat().st_size > FILE_BYTES_MAX:
+        raise ConfigError(
+            f"The coalition file for {held.name} is too large to send in an invitation. Use `comity"
+            " coalition admit` instead."
+        )
+    if len(held.in_force) >= MEMBERS_MAX:
+        raise ConfigError(f"{held.name} already has the maximum of {MEMBERS_MAX} members.")
+    _require_no_proposal(hand)
+    return hand
+
+
+def _require_no_proposal(hand: Hand) -> None:
+    """Refuse while a proposal is open; without ballots, also while the node lists any of another member.
+
+    Only one draft of a configuration version comes into force, and without ballots each member signs only one.
+    """
+    has_ballots = bool(drafts.epoch_of(hand.coalition().epochs[-1]).ballot_keys)
+    for proposal in hand.reader().proposals():
+        if proposal["state"] in ("signing", "ballot") or not (
+            has_ballots or proposal["member"] == hand.config().member
+        ):
+            raise ConfigError(
+                f"{proposal['member']} has already proposed the next configuration version (epoch), and only"
+                f" one draft can take effect. Complete that proposal first, or ask {proposal['member']} to"
+                " withdraw it and send the invitation. To see the proposal, run:",
+                command="comity coalition proposals",
+            )
+
+
+def _card_of(hand: Hand, author: Author, held: CoalitionFile | None) -> Card:
+    """The inviter's card, with the key that signs. A member may use any of its keys."""
+    card, key = read_card(hand.home.card), author.signer.public
+    if held is not None and key in held.keys_of(card.member):
+        return replace(card, organization_key=key)
+    if held is not None:
+        raise ConfigError(
+            f"The signing key is not registered for {card.member} in {held.name}. Specify a registered key"
+            " with --organization-key."
+        )
+    if not card.addresses:
+        raise ConfigError(
+            "This node has no address, so invitees cannot connect to it. Ask the other organization to"
+            " invite you instead, or start the node with --address HOST:PORT."
+        )
+    return steps.own_card(hand, key, card.addresses)
+
+
+def _report_stage(at: SigningOptions, value: dict[str, Any], *lines: str) -> None:
+    if at.as_json:
+        print_json(value)
+    steps.tell(at, *lines)
+
+
+def _say_arrived(at: SigningOptions, card: Card, line: str) -> None:
+    _report_stage(
+        at, {"stage": "arrived", "member": card.member, "key": card.organization_key.value.hex()}, line
+    )
+
+
+def _say_code(at: SigningOptions, code: Code, own: Card, via: str) -> None:
+    text, key = format_code(code), own.organization_key
+    _report_stage(
+        at,
+        {"stage": "invited", "code": text, "until": code.until, "key": key.value.hex(), "via": via},
+        text,
+        "Send this code only to the invitee, who passes it to `comity coalition join CODE`. It can be used"
+        f" once and expires at {when(code.until)}.",
+        f"The invitee will connect to {' or '.join(code.addresses)}"
+        + (f", relayed by {via}." if via else "."),
+        "Keep this command running, and read your organization key to the invitee:",
+        steps.key_line(own.member, key),
+    )
+    _warn_if_local(code)
+
+
+def _say_codes(at: SigningOptions, codes: dict[str, _OpenCode]) -> None:
+    texts = {name: format_code(opened.code) for name, opened in codes.items()}
+    first = next(iter(codes.values())).code
+    _report_stage(
+        at,
+        {"stage": "invited", "codes": texts, "until": first.until},
+        *(line for name, text in texts.items() for line in (f"For {name}:", text)),
+        "Send each code only to its invitee, who passes it to `comity coalition join CODE`. Each code can"
+        f" be used once and expires at {when(first.until)}.",
+        f"The invitees will connect to {' or '.join(first.addresses)}.",
+        "Keep this command running. Once all invitees have connected, everyone will see a fingerprint to"
+        " compare.",
+    )
+    _warn_if_local(first)
+
+
+def _say_draft(at: SigningOptions, hand: Hand, file: CoalitionFile, receiver: str) -> None:
+    notes = [*consequences(hand, file), *(warning["message"] for warning in epoch_warnings(file))]
+    steps.tell(at, *notes, f"Sending the member list and rules to {receiver}.")
+    warn(notes if at.as_json else [], strict=False)
+
+
+def _warn_if_local(code: Code) -> None:
+    if all(map(is_local, code.addresses)):
+        cure = (
+            "To invite a remote partner, start the node with --address HOST:PORT, or ask the partner to"
+            " invite you instead."
+        )
+        warn([f"This code works only on this machine. {cure}"], strict=False)
+
+
+def _await_request(
+    at: SigningOptions, folders: dict[str, Folder], until: int, *, to_sign: bool
+) -> tuple[str, Request]:
+    """Wait for a request of any of some newcomers, until the code expires. The node may restart meanwhile."""
+    whom = ", ".join(folders) + (" to sign" if to_sign else "")
+    with work(f"Waiting for {whom}", as_json=at.as_json):
+        while now() < until:
+            for name, folder in folders.items():
+                noted = folder.read(Invitation)
+                request = noted.request if noted else None
+                if request is None:
+                    continue
+                if not to_sign or request.signature or request.ended:
+                    return name, request
+            time.sleep(LOOK_EVERY_S)
+    raise Refused(
+        "invitation_expired",
+        f"The invitation code expired while waiting for {whom}.",
+        hint=("Create a new invitation."),
+    )
+
+
+def _draft_and_sign(
+    hand: Hand, author: Author, own: Card, cards: list[Card], founding: Founding | None
+) -> tuple[CoalitionFile, SignedRecord]:
+    require_distinct([own, *cards])
+    if founding is None:
+        _require_no_proposal(hand)
+        file = draft_successor(hand.coalition(), author, now(), cards=cards)
+    else:
+        file = drafts.draft_genesis(
+            founding.name,
+            [own, *cards],
+            founding.taxonomy,
+            founding.policies,
+            author,
+            now(),
+            edition=founding.edition,
+        )
+    file = drafts.sign_draft(file, author, own, now())
+    if file.draft is None:
+        raise ConfigError("The draft does not require the invitee's signature.")
+    return file, file.draft
+
+
+def _with_signature(file: CoalitionFile, draft: SignedRecord, card: Card, request: Request) -> CoalitionFile:
+    """Take the newcomer's signature and certificate into the inviter's own file, and verify them.
+
+    Raises:
+        Refused: `invitation_declined`.
+        ConfigError: they do not verify.
+    """
+    if request.ended:
+        raise Refused("invitation_declined", f"{card.member} declined the invitation. Nothing was changed.")
+    key = card.organization_key
+    certificate = decoded(request.certificate, f"the certificate from {card.member}")
+    if certificate.header.member != card.member or not drafts.certificate_for(
+        [certificate], card.node, card.node_key
+    ):
+        raise ConfigError(f"{card.member} did not send a certificate for the node listed in its card.")
+    signed = replace(draft, signatures=(Signature(key_id(key), key.suite, request.signature),))
+    records = {record.id: record for record in (certificate, *file.records)}
+    file = drafts.completed(
+        replace(file, records=tuple(records.values()), draft=merge_signatures(draft, signed))
+    )
+    verified(file)
+    return file
+
+
+def _propose(at: SigningOptions, hand: Hand, file: CoalitionFile, newcomer: str) -> None:
+    require_open(hand, file, "propose")
+    _require_no_proposal(hand)
+    keep_to_successor(hand.home, hand.config().member, file.draft, drafted_now=True)
+    entry = submit_draft(hand, file, until=now() + DAYS * DAY_S)
+    others = ", ".join(entry["missing"])
+    _report_stage(
+        at,
+        {"stage": "proposed", "newcomer": newcomer, **entry},
+        f"You and {newcomer} have signed. The proposal is open until {when(entry['until'])}.",
+        f"It requires signatures from {entry['needed']} existing members. Ask {others} to verify the key"
+        f" with {newcomer} and then run:",
+        f"  comity coalition sign {newcomer}",
+        f"Keep your node running so that it can send the coalition file to {newcomer} once the proposal is"
+        " adopted.",
+    )

@@ -1,0 +1,89 @@
+"""Prints an audit report's verdict, coverage and changes of members, for `comity audit` and `comity verify`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from comity.node.cli.terminal.formatting import counted, when
+from comity.node.cli.terminal.output import Console
+
+if TYPE_CHECKING:
+    from comity.attestation.bundles.offline import Report
+    from comity.node.audit.headline import Headline
+    from comity.node.audit.log_verdict import Verdict
+    from comity.node.audit.statement import Audit
+    from comity.node.audit.store_gaps import Coverage
+
+SAID_MAX: Final = 20
+"""Findings that are printed. The page and `--json` have more."""
+
+LEVEL_MEANINGS: Final = {
+    "signed": "Signatures and records were verified, but not every vote could be re-evaluated.",
+    "re-judged": "Signatures and records were verified, and re-evaluating the policy reproduced every vote.",
+}
+"""A plain-language explanation of each verification level."""
+
+
+def rows_in_words(totals: dict[str, int]) -> str:
+    counts = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
+    return counted(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
+
+
+def coverage_value(coverage: Coverage) -> dict[str, Any]:
+    return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
+
+
+def say_verdict(out: Console, audit: Audit, verdict: Verdict, headline: Headline) -> None:
+    """Print the headline with its reasons, the period, the timeline, and what the report proves."""
+    from comity.node.audit.headline import (
+        attributed,
+        describe_filters,
+        not_covered,
+        notes_on_witnesses,
+        proofs,
+    )
+
+    question = audit.question
+    period = (
+        f"From {when(question.since) if question.since else 'the beginning'} to {when(question.before - 1)}."
+    )
+    sections = {
+        **{answer.in_words(): answer.reasons for answer in headline.answers},
+        "Findings:": [attributed(finding, audit) for finding in verdict.coverage.missing],
+        "Period:": [period, *describe_filters(audit)],
+        "Not covered:": list(not_covered(audit, verdict)),
+        "Governance changes:": [f"{when(event.at)}  {event.text}" for event in verdict.timeline]
+        or [verdict.no_events()],
+        "Log and witnesses:": list(proofs(audit, verdict)),
+        "Notes on witnesses (partly based on the operator's unconfirmed claims):": notes_on_witnesses(
+            verdict
+        ),
+    }
+    for heading, lines in sections.items():
+        if lines:
+            out.print(heading, *(f"  {line}" for line in lines[:SAID_MAX]))
+        if len(lines) > SAID_MAX:
+            out.print(f"  ... and {len(lines) - SAID_MAX} more. See the HTML page, or use --json.")
+
+
+def say_coverage(out: Console, audit: Audit, verdict: Verdict | None, *, indent: str = "") -> None:
+    """Print the node's word, except for the part that a verdict has stated or corrected."""
+    coverage = verdict.coverage if verdict else audit.coverage
+    if verdict is None or not (coverage.missing_count or verdict.has_losses):
+        out.print(indent + coverage.in_words(is_short=bool(audit.log and audit.log.after)))
+    if not verdict:
+        for gap in (*coverage.restores()[:SAID_MAX], *coverage.missing[:SAID_MAX]):
+            out.print(f"  {gap}")
+    for member, why in coverage.unasked.items():
+        out.print(f"  {member}: {why}.")
+
+
+def say_members_changed(out: Console, report: Report) -> None:
+    for change in report.members_changed:
+        changes = {"joined": change.joined, "left": change.left, "changed keys": change.new_keys}
+        summary = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
+        out.print(
+            f"Changes after the pinned roots, in epoch {change.epoch} ({when(change.drafted)}): {summary}"
+        )

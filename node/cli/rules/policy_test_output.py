@@ -1,0 +1,87 @@
+"""Past decisions under a draft of policies, as `comity policy test` groups and prints them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import asdict, replace
+from typing import Any
+
+from comity.node.cli.terminal.formatting import counted, own_name, short
+from comity.node.cli.terminal.output import Console, table
+from comity.node.client.governance_schemas import OtherDecision, UnjudgedDecision
+from comity.node.client.step_schemas import TermForm
+from comity.node.messages.reason_text import with_columns
+
+
+def grouped_trial(
+    judged: int, others: Iterable[OtherDecision], unjudged: Iterable[UnjudgedDecision]
+) -> dict[str, Any]:
+    """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
+    differing: defaultdict[str, list[OtherDecision]] = defaultdict(list)
+    for other in others:
+        same = replace(other, decision="", at=0, member="")
+        differing[repr(same)].append(other)
+    without: defaultdict[str, list[UnjudgedDecision]] = defaultdict(list)
+    for decision in unjudged:
+        without[f"{decision.code} {decision.message}"].append(decision)
+    return {
+        "judged": judged,
+        "others": len({entry.decision for group in differing.values() for entry in group}),
+        "differences": [
+            {
+                name: value
+                for name, value in asdict(group[0]).items()
+                if name not in ("decision", "at", "member")
+            }
+            | {"newest": group[0].at, "decisions": [entry.decision for entry in group]}
+            for group in differing.values()
+        ],
+        "unjudged": [
+            {
+                "code": group[0].code,
+                "message": group[0].message,
+                "decisions": [entry.decision for entry in group],
+            }
+            for group in without.values()
+        ],
+    }
+
+
+def say_tried(out: Console, trial: dict[str, Any], own: str) -> None:
+    """Print the result of a trial at the member `own`."""
+    rows = [
+        (
+            own_name(difference["asset"], own),
+            difference["decided"],
+            difference["foreseen"],
+            _columns(difference),
+            len(difference["decisions"]),
+            short(difference["decisions"][0]),
+            _why(difference),
+        )
+        for difference in trial["differences"]
+    ]
+    if rows:
+        table(out, ("ASSET", "ORIGINAL", "WITH DRAFT", "COLUMNS", "DECISIONS", "LATEST", "REASON"), rows, "")
+    for group in trial["unjudged"]:
+        count = counted(len(group["decisions"]), "decision")
+        out.print(f"{count} could not be re-evaluated: {group['message'] or group['code']} [{group['code']}]")
+    out.print(
+        f"Re-evaluated {counted(trial['judged'], 'past decision')}: {trial['others']} would have been"
+        " different."
+    )
+
+
+def _columns(difference: dict[str, Any]) -> str:
+    """The columns that make the difference: `without age, with sex`."""
+    lost, gained = ", ".join(difference["columns_lost"]), ", ".join(difference["columns_gained"])
+    return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
+
+
+def _why(difference: dict[str, Any]) -> str:
+    if difference["foreseen"] == "ungoverned":
+        return "the draft does not cover this asset"
+    causes = [with_columns(TermForm(**cause)) for cause in difference["causes"]]
+    causes += [f"no longer applies: {with_columns(TermForm(**cause))}" for cause in difference["causes_gone"]]
+    return "; ".join(causes)

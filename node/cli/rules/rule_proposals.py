@@ -1,0 +1,195 @@
+"""Reads a Dagster project or scripts, and writes and explains first rules, for `comity init` and `policy template`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from comity.node.cli.terminal.formatting import counted
+from comity.node.cli.terminal.options import option, wants_closed
+from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.progress import work
+from comity.node.client.export_schemas import REVIEW
+from comity.node.client.local_node import POLICY_FILE
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.node.dev.dagster_processes import Location
+
+_SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
+"""Files that mark the folder of a project."""
+_ROWS_MAX: Final = 6
+"""The most assets that are listed one by one. More are summarized, so that the output fits on a screen."""
+DagsterOption = Annotated[
+    Path | None,
+    option(
+        "PATH",
+        "Dagster project to propose rules for. Pass its directory or its definitions file.",
+        "--dagster",
+    ),
+]
+
+
+def propose_rules(
+    folder: Path,
+    dagster: Path | None,
+    *,
+    as_json: bool,
+    scripts: Path | None = None,
+    closed: bool | None = None,
+) -> dict[str, Any]:
+    """Write the rules that a folder lacks. Return the files, and what was found in the project, as JSON values.
+
+    A policy that exists stays as it is. `additions` has what it lacks for the project, by the file where it belongs.
+
+    Args:
+        dagster: the folder of the project. If it is None, the current folder may have one, or scripts.
+        scripts: the folder of scripts to read instead.
+        closed: the value of `ClosedOption`.
+    """
+    from comity.node.coalition.governance_files import read_policy
+    from comity.node.coalition.initial_policy import additions, proposed_files, write_missing
+    from comity.node.coalition.scripted_tables import scripted_tables
+    from comity.node.dev.dagster_processes import ProjectFailedError
+
+    ruled = (folder / POLICY_FILE).exists()
+    with work("reading the Dagster project", as_json=as_json):
+        locations = read_project(dagster) if scripts is None else {}
+    read = {name: location for name, location in locations.items() if not location.problem}
+    unread = {name: entry.problem.split("\n  ") for name, entry in locations.items() if entry.problem}
+    if unread and not read and not ruled:
+        name, (problem, *lines) = next(iter(unread.items()))
+        raise ProjectFailedError(
+            "\n  ".join([f"Nothing was created, because {name} could not be loaded: {problem}", *lines])
+        )
+    tables = tuple({table.asset: table for location in read.values() for table in location.tables}.values())
+    if not locations and dagster is None:
+        tables = tuple(scripted_tables(scripts or Path()))
+    lacking: dict[str, str] = {}
+    if ruled and tables:
+        source = read_policy(folder / POLICY_FILE)
+        entries, rule = additions(source.policy, tables)
+        if entries:
+            lacking[str(folder / POLICY_FILE)] = entries
+        # A policy without a Cedar file gets the rule by itself.
+        if rule and source.rules_path.suffix != ".toml":
+            lacking[str(source.rules_path)] = rule
+    is_closed = wants_closed(closed, as_json=as_json)
+    only_read = {name for entry in read.values() for name in entry.read}
+    files, notable = proposed_files(tables, only_read, is_closed=is_closed)
+    return {
+        "written": list(map(str, write_missing(folder, files))),
+        "ruled": ruled,
+        "closed": is_closed and not ruled,
+        "policy": str(folder / POLICY_FILE),
+        "locations": list(read),
+        "assets": len(tables),
+        "proposals": [] if ruled else [proposal.value() for proposal in notable],
+        "additions": lacking,
+        "unread": [
+            {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
+        ],
+    }
+
+
+def read_project(dagster: Path | None, *, traces: bool = False) -> dict[str, Location]:
+    """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
+    from comity.node.dev.dagster_processes import Location, read_tables
+    from comity.node.dev.project import NoProjectError, find_projects, only_definitions_in, require_packages
+
+    is_project = any(Path(sign).exists() for sign in _SIGNS) or only_definitions_in(Path()) is not None
+    if dagster is None and not is_project:
+        return {}
+    try:
+        if dagster is not None and not dagster.exists():
+            raise ConfigError(
+                "No such file or directory. Specify the Dagster project's directory or definitions file."
+            )
+        projects = list(find_projects(dagster or Path()))
+        require_packages(webserver=False)
+    except ConfigError as exc:
+        is_other = dagster is None and isinstance(exc, NoProjectError)
+        return {} if is_other else {str(dagster or Path.cwd()): Location(problem=str(exc))}
+    return read_tables(projects, traces=traces)
+
+
+def say_proposed_rules(out: Console, value: dict[str, Any]) -> None:
+    """Print what was found in a project, so that people look at it."""
+    for failure in value["unread"]:
+        out.print(f"No rules were proposed for the assets in {failure['location']}: {failure['problem']}")
+        for line in failure["traceback"]:
+            out.print(f"  {line}")
+    for path, text in value["additions"].items():
+        if path.endswith(".toml"):
+            out.print(
+                f"{path} is missing entries for some of the project's assets. Add these before the first"
+                " [[assets]] entry,"
+            )
+            out.print("because the first entry that matches an asset applies:")
+        else:
+            out.print(f"These entries also need the following rule. Add it to {path}:")
+        out.print("", *text.splitlines(), "")
+    if value["additions"]:
+        out.print("If your node is already running with this policy, publish the change:")
+        out.print(f"  comity policy publish --policy {word(str(value['policy']))}")
+    if not value["ruled"]:
+        _say_effects(out, value)
+
+
+def _say_effects(out: Console, value: dict[str, Any]) -> None:
+    """Print what new rules will do in the next run, and what they cannot know."""
+    proposals = value["proposals"]
+    if value["assets"]:
+        out.print(f"Proposed rules based on the project's {counted(value['assets'], 'asset')}.")
+    else:
+        out.print("No Dagster assets or comity.step outputs were found in this directory.")
+        out.print(
+            "If your assets are defined elsewhere, generate entries for them with `comity policy template"
+            " comity --dagster FILE`."
+        )
+    if value["closed"] and len(proposals) > _ROWS_MAX:
+        _print_summary(out, proposals, value["policy"])
+        return
+    if proposals:
+        rows = ((row["asset"], ", ".join(row["personal"]) or "-", row["leaves"] or "-") for row in proposals)
+        out.print("Review these assets, and correct the rules if needed:")
+        table(out, ("ASSET", "POSSIBLE PII", "WHY IT LOOKS LIKE AN EXPORT"), rows, "")
+    effects = [row["next_run"] for row in proposals if row["next_run"]]
+    for line in effects or ["No exports were detected, so no columns are dropped yet."]:
+        out.print(line)
+    out.print(
+        f'An asset is treated as an export if its entry in {value["policy"]} has data_class = "outgoing".'
+    )
+    if value["closed"]:
+        out.print('An export stores only the columns in its allowlist, such as keep = ["ward", "days"].')
+        out.print(f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW}")
+    else:
+        out.print(
+            "This policy is open: an export drops only the columns in the policy's `personal` list, and all"
+            " other columns are exported."
+        )
+        out.print(f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW}")
+    out.print(f"To get started, you only need to edit {value['policy']}.")
+
+
+def _print_summary(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:
+    reasons = Counter[str](row["leaves"] for row in proposals if row["leaves"])
+    exports = sum(bool(row["next_run"]) for row in proposals)
+    out.print(
+        f'Proposed {counted(exports, "export")}, with data_class = "outgoing". Check the entries in {policy}.'
+    )
+    examples = {row["leaves"]: row["asset"] for row in reversed(proposals)}
+    for reason, count in reasons.most_common(_ROWS_MAX):
+        out.print(f"  {counted(count, 'asset')}, such as {examples[reason]}: {reason}")
+    if len(reasons) > _ROWS_MAX:
+        out.print(f"  ... and {counted(len(reasons) - _ROWS_MAX, 'other reason')}")
+    personal = sum(bool(row["personal"]) for row in proposals)
+    out.print(
+        f"Found possible PII in {counted(personal, 'asset')}. To find exports that were missed, run this in"
+        " your project:",
+        f"  comity policy lint {word(policy)} --dagster .",
+        "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
+        f" then run: {REVIEW}",
+    )

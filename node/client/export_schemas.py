@@ -1,0 +1,170 @@
+"""The forms about exports: the terms that a step applies, the columns that it notes, and the list for a review.
+
+They hold names and counts, and never a value of a table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from comity.node.client.column_schemas import ColumnShape
+from comity.protocol.decision_inputs.column_classes import names_among
+
+ExportKind: TypeAlias = Literal["unplaced", "unlisted", "listed", "any", "open"]
+"""From the strictest. `unplaced`: the asset seems to leave, and has no entry of its own. `unlisted`: its class is
+closed, and its entry has no `keep`. `any`: `keep = ["*"]`. `open`: it is `outgoing`, and its policy is not closed."""
+EXPORT_KINDS: Final[tuple[ExportKind, ...]] = ("unplaced", "unlisted", "listed", "any", "open")
+Reader: TypeAlias = Literal["unknown", "none", "declared", "observed"]
+"""`declared` and `none` come from the asset's own code location. `observed`: a step elsewhere has read the asset."""
+OUTGOING: Final = "outgoing"
+"""The data class of exports."""
+REVIEW: Final = "comity policy review"
+ALL_WITHHELD_FIX: Final = (
+    "In its entry, move at least one column from `withhold` to `keep`, `mask`, or `keep_personal`, and publish the"
+    ' policy. If the asset is not an export, remove `keep` and `withhold`, and set data_class = "internal"'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ExportTerms:
+    """The terms for a permitted output that is exported from the organization."""
+
+    kind: ExportKind
+    personal: dict[str, str] = field(default_factory=dict[str, str])
+    """The allowlisted columns that block the step because they are personal, each with the asset that its class came
+    from.
+    """
+    unsearched: list[str] = field(default_factory=list[str])
+    """The columns whose values are not scanned, which are those in `keep_personal` and `plain`."""
+    is_whole: bool = False
+    """True if no rule withholds an allowlisted column or a class in the inputs."""
+    is_unseen: bool = False
+    """Always false in responses. The step sets it for a result that it sends without Comity inspecting it."""
+    withhold: list[str] = field(default_factory=list[str], compare=False)
+    """The columns that were explicitly marked as withheld."""
+    noted: list[str] = field(default_factory=list[str], compare=False)
+    """The columns that the node has already profiled from enough rows."""
+    review: str = field(default=REVIEW, compare=False)
+    """The command for reviewing the columns in the coalition that set these terms."""
+    decided: dict[str, list[str]] = field(default_factory=dict[str, list[str]], compare=False)
+    """The columns listed in each coalition's policy, keyed by that coalition's review command."""
+    shared_in: list[str] = field(default_factory=list[str], compare=False)
+    """The multi-member coalitions whose policies have a `keep` list for the asset, formatted as command arguments."""
+    harmless: list[str] = field(default_factory=list[str], compare=False, repr=False)
+    """Always empty in responses. The step reads these values from its project's policy."""
+
+    @property
+    def has_list(self) -> bool:
+        """Whether only the permit's columns may be written, in any letter case."""
+        return self.kind in ("unplaced", "unlisted", "listed")
+
+    def review_for(self, columns: list[str]) -> str:
+        """The commands, each in backticks, of the coalitions whose lists lack some of these columns."""
+        lacking = [
+            review for review, listed in self.decided.items() if names_among(columns, listed) != columns
+        ]
+        return " and ".join(f"`{review}`" for review in lacking or [self.review])
+
+    @property
+    def is_searched(self) -> bool:
+        return self.kind in ("listed", "any")
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnedColumns:
+    """The columns that a step returned for an output, before Comity removed any."""
+
+    asset: str
+    columns: list[str]
+    shapes: list[ColumnShape] = field(default_factory=list[ColumnShape])
+    """The column profiles that the step measured. The node retains earlier profiles for the other columns."""
+    inputs: list[str] = field(default_factory=list[str])
+    """The assets that the output is derived from."""
+    sources: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The input columns referenced by each column's definition or SQL, keyed by column."""
+    personal: list[str] = field(default_factory=list[str])
+    """The allowlisted columns that blocked the step because they are personal."""
+    sign: str = ""
+    """Why the asset looks like an export."""
+    own_writes: list[str] = field(default_factory=list[str])
+    """Calls in the step's code that appear to write or upload data directly, such as `to_csv in definitions.py:14`."""
+    is_unseen: bool = False
+    """Whether the step returned no table."""
+    reader: Reader = "unknown"
+    """What the node knows about the asset's downstream readers. Ignored in requests."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings for the step's log. Ignored in requests."""
+    exact_entry_in: list[str] = field(default_factory=list[str])
+    """The coalitions, by name, in which the asset had an exact entry when the step ran. Ignored in requests."""
+
+    @property
+    def has_reader(self) -> bool:
+        return self.reader in ("declared", "observed")
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a step has reported on its result, as opposed to only on the asset's readers."""
+        return bool(self.columns or self.sign or self.is_unseen) or self.reader == "unknown"
+
+
+ColumnState: TypeAlias = Literal["kept", "kept_personal", "replaced", "withheld", "undecided"]
+
+
+@dataclass(frozen=True, slots=True)
+class ExportColumn:
+    """A column that an export returned or that its entry lists, under the active policy."""
+
+    name: str
+    state: ColumnState
+    """`undecided` if the entry does not list the column, or if the column is kept even though it is personal."""
+    shape: ColumnShape | None = None
+    is_personal: bool = False
+    sources: list[str] = field(default_factory=list[str])
+    """The input columns that it is derived from, as `asset.column` if the asset is known."""
+    has_stopped: bool = False
+    """Whether this column blocked the last run. Its profile may be older than that run."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExportState:
+    """One of your organization's assets that is or looks like an export, with its columns."""
+
+    asset: str
+    """The fully qualified asset ID."""
+    kind: ExportKind
+    columns: list[ExportColumn]
+    noted_at: int = 0
+    """When a step last reported its columns, or 0 if none has."""
+    sign: str = ""
+    own_writes: list[str] = field(default_factory=list[str])
+    is_unseen: bool = False
+
+    @property
+    def is_fully_withheld(self) -> bool:
+        return bool(self.columns) and all(column.state == "withheld" for column in self.columns)
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the rules in force leave something for the review."""
+        if self.is_unseen:
+            return self.kind in ("unplaced", "open")
+        if self.is_fully_withheld:
+            return False
+        return self.kind not in ("listed", "any") or any(c.state == "undecided" for c in self.columns)
+
+
+@dataclass(frozen=True, slots=True)
+class Exports:
+    """Your organization's exports in one coalition."""
+
+    exports: list[ExportState]
+    unread: dict[str, list[str]]
+    """The personal columns of assets that are not exports and that no governed step reads, keyed by asset ID."""
+    review: str = REVIEW
+    """The command for reviewing the exports."""
+    unclassified: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The personal columns of unread assets that match only `internal` wildcards in a closed policy, keyed by asset ID.
+    """
+    inactive: list[str] = field(default_factory=list[str])
+    """The IDs of assets omitted from `exports` because they are retired, or have not run since losing their entry."""

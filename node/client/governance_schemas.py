@@ -1,0 +1,257 @@
+"""Defines the requests and answers for governed assets, copies, deletions, policy trials, proposals, invitations.
+
+They ask which assets policy covers, and whether a member may get a copy of a version. They try the policies of a draft,
+and propose the next epoch. `governance_answers` has the answers for people who look.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+import msgspec
+
+from comity.node.client.step_schemas import StepForm, TermForm
+from comity.protocol.limits import INT_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class GovernedForm:
+    """The member that runs the node, and the patterns for the assets that its signed policy covers.
+
+    `namespaces` lists the domains with which the member's asset IDs start. `observed` lists the patterns for the assets
+    in audit mode, in the format of `Observed`.
+    """
+
+    member: str
+    patterns: list[str]
+    namespaces: list[str] = field(default_factory=list[str])
+    observed: list[str] = field(default_factory=list[str])
+
+
+EVERYBODY = "*"
+"""Stands for every other member, in a form: everybody who can read a shared location."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseForm:
+    """A version written by your organization, and the member (or `EVERYBODY`) that would receive a copy."""
+
+    actuation: str
+    member: str
+    copying: bool = False
+    """Whether the copy will be made if it is allowed. If so, the node records the release first."""
+    sealed: bool = False
+    """Whether the file to be copied is sealed. If not, a version that the policy seals is not copied."""
+
+
+def copy_codes(causes: Iterable[TermForm]) -> list[str]:
+    """The codes of a refused copy. One of them begins with `copy_`, which tells it from a refused step."""
+    codes = {cause.code for cause in causes}
+    return sorted(codes if any(code.startswith("copy_") for code in codes) else {*codes, "copy_undecided"})
+
+
+@dataclass(frozen=True, slots=True)
+class ApprovedCopy:
+    """A recipient, and the ID and digest of a version that is approved for that recipient."""
+
+    to: str
+    version: str
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class KeptResults:
+    """The versions of one partition that a store retains because a release requires approval of each version.
+
+    `version` is the latest version's ID. `digests` identifies the versions that are waiting or were most recently
+    copied. `approved` is sorted newest first.
+    """
+
+    asset: str
+    partition: str
+    version: str
+    digests: list[str]
+    approved: list[ApprovedCopy]
+
+
+@dataclass(frozen=True, slots=True)
+class OldVersion:
+    """One of your organization's versions that is out of date because of a withdrawal.
+
+    `is_deleted` is true if its deletion from the requested location was recorded. `may_be_replaced` is true if its
+    asset may have been overwritten without a record. `copied_to` lists the members (or `*`) that received a copy
+    according to the node's records. `media_type` distinguishes a file from a database table.
+    """
+
+    asset: str
+    partition: str
+    generation: int
+    actuation: str
+    digest: str
+    is_deleted: bool = False
+    may_be_replaced: bool = False
+    copied_to: tuple[str, ...] = ()
+    media_type: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionForm:
+    """A report that a store deleted `files` files of an out-of-date version and has none left in that location."""
+
+    actuation: str
+    place: Literal["exchange", "store"]
+    files: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionAnswer:
+    """The IDs of the new records, one per coalition. Empty if there was nothing new to record."""
+
+    records: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseAnswer:
+    """Whether the member may receive the copy now.
+
+    `approvals` lists the authority classes whose approval the policy requires, whether or not they have approved.
+    `withheld` lists the version's data classes that the policy does not release to the member. `causes` explains what
+    is missing and how to resolve it. `record` is the ID of the release record, if any. `sidecar` is the base64-encoded
+    sidecar to store next to a copy that is made now. `kept` has the same meaning as `digests` in `KeptResults`; if it
+    is null, the store changes nothing. `old` is the previous version, if the store should delete its copy.
+    """
+
+    allowed: bool
+    approvals: list[str] = field(default_factory=list[str])
+    withheld: list[str] = field(default_factory=list[str])
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    record: str = ""
+    sidecar: str = ""
+    kept: list[str] | None = None
+    each_version: bool = False
+    """Whether this specific version must be approved before it is copied."""
+    old: OldVersion | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DraftForm:
+    """Draft policies and a draft taxonomy, which replace the active ones during the evaluation."""
+
+    policies: list[str]
+    """The body of each policy, in base64."""
+    taxonomy: str = ""
+    """The body of the taxonomy, in base64. If empty, the active taxonomy is used."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepTrialForm:
+    """A step to explain under draft policies."""
+
+    draft: DraftForm
+    step: StepForm
+
+
+@dataclass(frozen=True, slots=True)
+class DecisionTrialForm:
+    """The past decisions to re-evaluate under draft policies, from `since` up to `before`."""
+
+    draft: DraftForm
+    since: int = 0
+    """The start of the period, in Unix seconds."""
+    before: str = ""
+    """The `next` value from the previous page. Leave it empty to get the most recent decisions."""
+
+
+@dataclass(frozen=True, slots=True)
+class OtherDecision:
+    """An output for which a past decision would have been different."""
+
+    decision: str
+    """The ID of the permit or refusal."""
+    at: int
+    member: str
+    """The organization that submitted the request."""
+    asset: str
+    decided: str
+    """The outcome that was voted, such as `execute`."""
+    foreseen: str
+    """The outcome under the draft, or `ungoverned` if the draft covers nothing that the step reads or writes."""
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    """Causes and obligations that the draft adds."""
+    causes_gone: list[TermForm] = field(default_factory=list[TermForm])
+    """Causes and obligations that the draft removes."""
+    columns_lost: list[str] = field(default_factory=list[str])
+    """Columns that only the draft withholds."""
+    columns_gained: list[str] = field(default_factory=list[str])
+    """Columns that were withheld but that the draft allows."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnjudgedDecision:
+    """A past decision that this node cannot re-evaluate."""
+
+    decision: str
+    code: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class OutdatedAsset:
+    """One of your organization's assets that was materialized or copied under a more permissive policy."""
+
+    asset: str
+    columns: list[str]
+    """The columns in its latest versions that the policies withhold. Partners' copies contain them too."""
+    members: list[str]
+    """The partners that have a copy but that no release in the policies covers."""
+    orchestrator: str = ""
+    """The program that materialized it, such as `dagster`."""
+
+
+@dataclass(frozen=True, slots=True)
+class DecisionTrialAnswer:
+    """A page of re-evaluated past decisions."""
+
+    judged: int
+    others: list[OtherDecision] = field(default_factory=list[OtherDecision])
+    unjudged: list[UnjudgedDecision] = field(default_factory=list[UnjudgedDecision])
+    next: str = ""
+    """The cursor for the next page. Empty on the last page."""
+    outdated: list[OutdatedAsset] = field(default_factory=list[OutdatedAsset])
+    """On the first page, your organization's existing assets that do not comply with the draft."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProposalForm:
+    """A base64-encoded draft epoch, with the signatures collected so far.
+
+    `records` contains the policies and taxonomy that it references, and the certificates of new members. `until` is
+    when the proposal expires, or 0 for 30 days after it was drafted. `reason` is a code that is shown to the members.
+    """
+
+    draft: str
+    records: list[str] = field(default_factory=list[str])
+    until: int = 0
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class InvitationForm:
+    """An invitation that `comity coalition invite` is waiting on in the node directory."""
+
+    key: str
+    """The public transport key derived from the invitation code's secret."""
+    until: int
+    """When the code expires."""
+    coalition: str = ""
+    """The ID of the coalition. Empty for a new coalition."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeclineForm:
+    """The ID of a proposal to withdraw, or to decline if another member proposed it."""
+
+    draft: str
+    reason: str = ""

@@ -1,0 +1,43 @@
+"""Converts forms and the bodies of records to JSON values: bytes become hex, and internal fields are left out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import msgspec
+
+if TYPE_CHECKING:
+    from comity.node.client.responses import ConsideredWay, PermittedPart, Term
+    from comity.node.client.step_schemas import PermittedOutput, TermForm, WayTried
+
+
+def plain(value: object) -> Any:
+    """Any form as JSON values. Bytes become hex. Absent fields, salts and `critical` are left out."""
+    match value:
+        case bytes():
+            return value.hex()
+        case msgspec.Struct():
+            return {
+                name: plain(getattr(value, name))
+                for name in value.__struct_fields__
+                if getattr(value, name) is not None and name not in ("salt", "critical")
+            }
+        case tuple() | list() | frozenset():
+            return [plain(part) for part in cast("Iterable[object]", value)]
+        case dict():
+            return {str(key): plain(part) for key, part in cast("dict[object, object]", value).items()}
+        case _:
+            return value
+
+
+plain_term: Final[Callable[[TermForm], Term]] = msgspec.to_builtins
+plain_way: Final[Callable[[WayTried], ConsideredWay]] = msgspec.to_builtins
+
+
+def plain_output(output: PermittedOutput) -> PermittedPart:
+    """A permitted output for people, without the keys of columns: only the bridge can use those."""
+    part = msgspec.to_builtins(output)
+    del part["withheld_keys"], part["values"], part["classed"], part["ended"], part["unbound"], part["copied"]
+    del part["exempt"], part["export"]
+    return cast("PermittedPart", part | ({"is_listed": True} if output.has_list else {}))

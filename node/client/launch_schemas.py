@@ -1,0 +1,146 @@
+"""The forms of a launch: the questions of the launch gate before a run, and while the run is held.
+
+If a run is permitted only in part, it ends, and runs for the permitted parts replace it. Their ids follow from the id
+of the first run. Orchestrators choose ids at random, so no other run gets such an id. A false tag can therefore not
+make another run a replacement.
+"""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from comity.node.client.step_schemas import (
+    ContextForm,
+    ExplainAnswer,
+    InputForm,
+    OutputForm,
+    SourcesForm,
+    StepAnswer,
+)
+
+LAUNCHED_STEPS_MAX: Final = 256
+"""The number of steps of one launch that the node asks for. The others ask when they begin."""
+LAUNCHED_LATER_MAX: Final = 64
+"""The number of steps of one launch that the node explains. Each costs one judgement."""
+RUNS_ASKED_MAX: Final = 256
+"""The number of held runs in one question: one page of an orchestrator's queue."""
+CONTINUATIONS_MAX: Final = 1_024
+"""The number of runs that can replace one run, for its parts and over time. Each time less work is left."""
+_NAMESPACE: Final = uuid.uuid5(uuid.NAMESPACE_URL, "urn:comity:continued-run")
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchedStep:
+    """A step in a run to be launched, with the `StepForm` fields that differ between the run's steps."""
+
+    step: str
+    outputs: list[OutputForm]
+    inputs: list[InputForm] = field(default_factory=list[InputForm])
+    together: bool = False
+    purpose: str = ""
+    """The step's purpose, if it differs from the run's."""
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchForm:
+    """A run to be launched.
+
+    `steps` lists the steps whose inputs all exist. The node submits their intents now, and reuses them when the steps
+    run. `later` lists the steps that read outputs of the same run, each with only its inputs from outside the run. The
+    node cannot request votes on those steps yet, so it only predicts their decisions.
+    """
+
+    orchestrator: str
+    run: str
+    job: str
+    code: str
+    steps: list[LaunchedStep]
+    later: list[LaunchedStep] = field(default_factory=list[LaunchedStep])
+    location: str = ""
+    revision: str = ""
+    purpose: str = ""
+    credential: str = ""
+    ticket: str = ""
+    context: ContextForm | None = None
+    continues: str = ""
+    resumes: list[str] = field(default_factory=list[str])
+    configuration: str = ""
+    going: list[str] = field(default_factory=list[str])
+    recurring: bool = False
+    """Whether a schedule, sensor, or automation condition started the run. If so, the node does not immediately
+    resubmit refused work, and this run is not held if another run is already waiting for the same work.
+    """
+    holds: bool = False
+    """Whether the launcher holds the run while a decision is pending. If so, the node tracks the run until it is told
+    that the run has ended.
+    """
+    wait_s: float = 0.0
+    sources: SourcesForm | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchAnswer:
+    """The status of a run's `steps` and `later` steps, in the same order as in the request.
+
+    `held_already` is another run that is waiting for the same work. It is set only for a recurring run, which must then
+    not be held too.
+    """
+
+    steps: list[StepAnswer]
+    later: list[ExplainAnswer] = field(default_factory=list[ExplainAnswer])
+    held_already: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RunStanding:
+    """The status of a run that has not been launched yet.
+
+    `standing` is one of the following:
+
+    - `waits`: a decision is pending.
+    - `decided`: all decisions have been made.
+    - `ready`: a missing input is now available, or an input has a newer version. Submit the run again.
+    - `withdrawn`: an intent that the run is waiting for was withdrawn.
+    - `unknown`: the node has no record of the run.
+    """
+
+    run: str
+    standing: Literal["waits", "decided", "ready", "withdrawn", "unknown"]
+    steps: dict[str, StepAnswer] = field(default_factory=dict[str, StepAnswer])
+    """The steps, keyed by name. A step that cannot be submitted yet has no intent, and its causes explain why."""
+    ticket: str = ""
+    """The base64-encoded launch ticket that a person signed while the run was held. Resubmit the run with this ticket.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class StandingsForm:
+    """The held runs to look up, at most `RUNS_ASKED_MAX`."""
+
+    runs: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class EndedRunForm:
+    """A held run that will not continue, because it was canceled or held for too long."""
+
+    run: str
+
+
+@dataclass(frozen=True, slots=True)
+class EndedRunAnswer:
+    """The intents that were withdrawn with the run because no other run is waiting for them."""
+
+    withdrawn: list[str]
+
+
+def continuation_of(run: str, part: int = 0) -> str:
+    """The id of a run that replaces another run. `part` counts from 0."""
+    return str(uuid.uuid5(_NAMESPACE, f"{run}/{part}"))
+
+
+def continues(run: str, first: str) -> bool:
+    """Whether a run replaces another run."""
+    return any(continuation_of(first, part) == run for part in range(CONTINUATIONS_MAX))

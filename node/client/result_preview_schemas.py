@@ -1,0 +1,81 @@
+"""The forms of `comity release show`: an officer's request to see a waiting result, the answers, the runner's job."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, TypedDict
+
+import msgspec
+
+from comity.node.client.responses import RequestFact
+from comity.protocol.exchange.sealing import Heading
+
+LOOKED: Final = "looked"
+"""The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
+
+
+@dataclass(frozen=True, slots=True)
+class LookForm:
+    """A request to preview a result's rows."""
+
+    record: str
+    """A base64-encoded observation with the claim `looked`, which the person has just signed. It is valid for one
+    preview.
+    """
+
+
+class ResultDetails(TypedDict):
+    """A version that needs its own approval before it is copied, as described by the records."""
+
+    version: str
+    """The ID of its materialization record."""
+    digest: str
+    """The digest of its content."""
+    facts: list[RequestFact]
+    """The facts that the web UI shows."""
+    ended: str
+    """Why its rows can no longer be viewed. Empty if they can."""
+
+
+class LookPart(msgspec.Struct):
+    """One section of a preview, consisting of notes and a table of strings."""
+
+    name: str
+    """`columns`, `rows`, `groups`, or `changes`; or `file` if the result is not a table."""
+    title: str
+    """The heading."""
+    notes: list[str] = []
+    """Notes that explain what is omitted."""
+    columns: list[str] = []
+    """The table's column headings."""
+    rows: list[list[str | None]] = []
+    """The rows of the table. A missing value is null."""
+    counts: dict[str, int] = {}
+    """The counts: `rows`, `groups`, `added`, and `removed`."""
+
+
+class Stored(msgspec.Struct, frozen=True):
+    """The content of a version, as its record has it."""
+
+    generation: int
+    digest: str
+    size: int
+    media_type: str
+    rows: int
+    columns: list[str]
+    shared_file: str = ""
+    """The path at which the node keeps the version if its asset is shared."""
+
+
+class Look(msgspec.Struct, frozen=True, tag="Look"):
+    """Show an own version. `before` is the last approved one, and `person` the column that names persons."""
+
+    asset: str
+    partition: str
+    version: Stored
+    before: Stored | None
+    classes: dict[str, list[str]]
+    grouped_by: list[str]
+    person: str
+    keys: list[tuple[Heading, bytes]] = []
+    """The keys of both versions, if they are sealed."""

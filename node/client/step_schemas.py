@@ -1,0 +1,821 @@
+"""Defines a step's requests and answers in the local API: intent, permit, start, read, record, check, explain.
+
+These are plain dataclasses. The client reads and writes them, and the server makes its OpenAPI document from them.
+`answers` and the modules beside it have the answers for people who look.
+
+Digests and record ids are lower-case hex with 64 characters. Times are whole seconds since 1970. Records are in
+standard base64.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from comity.node.client.column_schemas import ColumnCopy
+from comity.node.client.evidence_schemas import ContextForm as ContextForm  # noqa: PLC0414
+from comity.node.client.export_schemas import ExportTerms
+from comity.node.client.key_transport import Recipient
+from comity.node.client.permit_values import PermitValues
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.reason_schemas import GovernanceForm as GovernanceForm  # noqa: PLC0414
+from comity.node.client.reason_schemas import ParameterForm as ParameterForm  # noqa: PLC0414
+from comity.node.client.reason_schemas import TermForm as TermForm  # noqa: PLC0414
+from comity.protocol.decision_inputs.column_classes import names_among, names_without
+from comity.protocol.decision_inputs.execution_modes import Way
+from comity.protocol.exchange.partitioning import Partitioning
+
+ModeForm: TypeAlias = Literal["execute", "restrict", "defer", "refuse"]
+StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held", "ungoverned"]
+"""`ungoverned`: no policy covers the step. `held`: too few members are connected; the node asks again by itself."""
+
+STARTED_TOGETHER_MAX: Final = 256
+"""The number of further partitions in one start. They take the node some tenths of a second."""
+SOURCE_FILES_MAX: Final = 20_000
+"""The number of files in the sources of one step. Their paths and digests fill half of a request."""
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnNoteForm:
+    """The classes that a definition assigns to a column, and the input columns that it is derived from.
+
+    The source `*` stands for all input columns.
+    """
+
+    name: str
+    classes: list[str] = field(default_factory=list[str])
+    sources: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetForm:
+    """A version's location in OpenLineage naming, such as `postgres://db:5432` and `shop.public.orders`."""
+
+    namespace: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class TableReadForm:
+    """A table that a query reads, and the assets that its step declares."""
+
+    dataset: DatasetForm
+    inputs: list[str]
+    outputs: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class TableReadAnswer:
+    """The governed assets stored in the table, if the step declares none of them."""
+
+    undeclared: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class FailureForm:
+    """A report that a run failed under an intent. `codes` lists the causes if Comity stopped the step."""
+
+    intent: str
+    run: str
+    codes: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class FailureAnswer:
+    """The number of started outputs that the node will report as failed, or 0 if it does not send events."""
+
+    starts: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClassedKeys:
+    """The hex keys of the input and output columns that have a given class."""
+
+    column_class: str
+    read: str
+    made: str
+
+
+@dataclass(frozen=True, slots=True)
+class OutputForm:
+    """An output that a step wants to write. `asset` is the ID without the member's domain, such as `released`.
+
+    `columns` lists the declared columns. If the definition declares none, it is None and the policy's columns are used.
+    """
+
+    asset: str
+    partition: str = ""
+    columns: list[str] | None = None
+    media_type: str = ""
+    reversible: bool = False
+    isolates: bool = False
+    """Whether the store can isolate the result so that the asset's readers do not see it."""
+    samples: bool = True
+    """Whether the output has rows and can therefore be sampled. Relevant only together with `isolates`."""
+    external_effect: bool = False
+    """Whether the step has an irreversible external effect, even if its result is isolated."""
+    reads: list[str] | None = None
+    """The assets that this output is derived from, which can be inputs or earlier outputs of the step. None means all
+    inputs.
+    """
+    column_notes: list[ColumnNoteForm] = field(default_factory=list[ColumnNoteForm])
+    keeps_rows: bool = False
+    """Whether rows from earlier versions may remain in the table. If so, its columns keep their classes."""
+    is_unseen: bool = False
+    """True if the output will not be checked against `columns`. It is then assumed to contain its inputs' classified
+    columns too.
+    """
+    sign: str = ""
+    """Why the asset looks like an export, apart from its name. A closed policy then requires an entry for it."""
+    has_reader: bool | None = None
+    """Whether another asset in the step's code location reads the output. None if the step has no asset graph."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputForm:
+    """An input that a step will read. Use the full ID for a partner's asset: `clinic-north.example/released`.
+
+    `sidecar` is the base64-encoded sidecar file stored next to the input. It lets the node verify the lineage even if
+    the writer is offline.
+    """
+
+    asset: str
+    partition: str = ""
+    sidecar: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SourcesForm:
+    """The code that produces each output, as identified in code reviews (docs/spec/reviews.md)."""
+
+    lists: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
+    """File lists, each mapping a path to the digest of the file's content."""
+    assets: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+    """The indexes in `lists` for each asset, keyed by the asset name used in its output."""
+
+    def digests(self, assets: Iterable[str]) -> dict[str, bytes]:
+        """The digests of the sources of some assets. Assets without lists are left out.
+
+        Raises:
+            Refused: `form_invalid`.
+        """
+        from comity.protocol.decision_inputs.code_reviews import list_digest, source_digest
+
+        wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
+        used = {at for positions in wanted.values() for at in positions}
+        if not all(0 <= at < len(self.lists) for at in used):
+            raise Refused(
+                "form_invalid",
+                "An asset in the request field `sources` refers to a file list that does not exist in the"
+                " request.",
+                422,
+            )
+        if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
+            raise Refused("form_invalid", f"`sources` can contain at most {SOURCE_FILES_MAX} files.", 422)
+        listed = {
+            at: list_digest({path: id_in_form(digest, "sources") for path, digest in self.lists[at].items()})
+            for at in used
+        }
+        return {name: source_digest(listed[at] for at in positions) for name, positions in wanted.items()}
+
+    def only(self, assets: Iterable[str]) -> SourcesForm:
+        """The form for some of its assets."""
+        wanted = {name: self.assets[name] for name in assets if name in self.assets}
+        moved = {at: new for new, at in enumerate(sorted({at for old in wanted.values() for at in old}))}
+        positions = {name: [moved[at] for at in old] for name, old in wanted.items()}
+        return SourcesForm([self.lists[at] for at in moved], positions)
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyTexts:
+    """A policy from a step's project. The node compares it with the active policies and does not record it."""
+
+    path: str
+    """The path of the policy file, relative to the project."""
+    files: dict[str, str]
+    """The contents of that file and the files it references, keyed by path. Unreadable files are omitted."""
+    coalition: str = ""
+    """`NAME` for `comity/NAME/policy.toml`. Otherwise empty."""
+    changed_at: int = 0
+    """When any of the files was last modified."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepForm:
+    """A step's intent, as submitted by the pipeline integration.
+
+    The node adds the output generations, the input records, the credentials, and its signature.
+    """
+
+    orchestrator: str
+    run: str
+    step: str
+    job: str
+    code: str
+    """The digest of the code that will run."""
+    outputs: list[OutputForm]
+    inputs: list[InputForm] = field(default_factory=list[InputForm])
+    checks: list[str] = field(default_factory=list[str])
+    """The step's asset checks, each as `asset:check`. A step that only runs checks has no outputs."""
+    location: str = ""
+    revision: str = ""
+    purpose: str = ""
+    """The purpose. If empty, the node uses the purpose from its settings."""
+    credential: str = ""
+    """The ID of the credential to use, or a preview such as `preview/pr-12` to use that preview's credential. If empty,
+    the node uses its `automation` credential.
+    """
+    ticket: str = ""
+    """A base64-encoded launch ticket, signed with the credential's key. Not required for automation."""
+    context: ContextForm | None = None
+    wait_s: float = 0.0
+    """The maximum number of seconds to wait for a decision, up to 600."""
+    continues: str = ""
+    """The run that this run replaces. The intents still belong to that earlier run."""
+    resumes: list[str] = field(default_factory=list[str])
+    """Finished runs that this run re-executes. It continues under any of their permits that they had started to use."""
+    configuration: str = ""
+    """The digest of the run's parameters. Empty if it has none."""
+    goes_on: list[str] = field(default_factory=list[str])
+    """Runs in which earlier steps started the same work, as in a multi-step graph, and whose results this step uses. If
+    their intent has no result yet, it is returned regardless of the inputs' current versions.
+    """
+    going: list[str] = field(default_factory=list[str])
+    """Other runs that were launched and are still in progress. They keep their permits."""
+    together: bool = False
+    """Whether the step writes either all outputs or none. If so, all outputs wait when one has an unmet requirement."""
+    sources: SourcesForm | None = None
+    """The code for the outputs. If omitted, no code review applies to them."""
+    follows: str = ""
+    """The intent under which the step ran and detected `column_copies`. The new intent uses the same inputs."""
+    column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    """The output columns in which the step detected values from classified input columns."""
+    policies: list[PolicyTexts] = field(default_factory=list[PolicyTexts])
+    """The policies in the step's project."""
+
+
+@dataclass(frozen=True, slots=True)
+class PermittedOutput:
+    """The part of one output that a permit allows."""
+
+    asset: str
+    """The fully qualified asset ID."""
+    partition: str
+    mode: ModeForm
+    columns: list[str]
+    """The columns that may be written, in declared order. Empty if the output is not a table."""
+    all_columns: bool
+    obligations: list[TermForm] = field(default_factory=list[TermForm])
+    withheld_keys: str = ""
+    """If the output declares no columns, the hex keys of the classified columns that it must not contain."""
+    values: PermitValues | None = field(default=None, compare=False, repr=False)
+    """Always null in responses. The step requests these values before it runs if an obligation needs a key or a list.
+    """
+    classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys], compare=False)
+    """The classes that an output column could lose by being renamed."""
+    ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
+    """The classified columns from the inputs and the policy that are not in `columns`, each with a class. A name may be
+    empty.
+    """
+    unbound: bool = field(default=False, compare=False)
+    """Whether the asset's policy entry has `unbound = true`, which allows a large table to be recorded without a
+    digest.
+    """
+    copied: list[str] = field(default_factory=list[str], compare=False)
+    """The input columns that appear in the output under a different name."""
+    exempt: list[str] = field(default_factory=list[str], compare=False)
+    """The columns that the output may contain even though they match `withheld_keys`."""
+    export: ExportTerms | None = None
+    """Additional terms for an output that is exported from the organization."""
+
+    @property
+    def has_list(self) -> bool:
+        """Whether `columns` are an export's list. They count in any letter case, and an empty list allows none."""
+        return self.export is not None and self.export.has_list
+
+    def allowed(self, names: Iterable[str]) -> list[str]:
+        """The names of a table's columns that may be written."""
+        if self.has_list:
+            return names_among(names, self.columns)
+        if self.withheld_keys:
+            return names_without(names, bytes.fromhex(self.withheld_keys), self.exempt)
+        listed = set(self.columns)
+        takes_any = self.all_columns or (self.export is not None and self.export.kind == "any")
+        return [name for name in names if name in listed or (takes_any and not listed)]
+
+    def columns_to_describe(self, names: list[str]) -> list[str]:
+        """The columns of an export that nobody has decided on, and whose shape the node lacks."""
+        if self.export is None or self.export.kind == "any":
+            return []
+        kept = self.columns if self.has_list else []
+        known = set(names_among(names, (*kept, *self.export.withhold, *self.export.noted)))
+        return [name for name in names if name not in known]
+
+
+@dataclass(frozen=True, slots=True)
+class SlotForm:
+    """One partition of an asset, identified by its full ID. `partition` is empty for an unpartitioned asset."""
+
+    asset: str
+    partition: str = ""
+
+
+WayOutcome: TypeAlias = Literal["execute", "restrict", "confirm", "defer", "refuse"]
+"""The outcome that the node foresees. `restrict`: a part is permitted. `confirm`: only a person's approval is
+missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class WayTried:
+    """An execution mode and the outcome that this node predicted for it."""
+
+    way: Way
+    outcome: WayOutcome
+    chosen: bool = False
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    needs: list[TermForm] = field(default_factory=list[TermForm])
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOut:
+    """An output that was not permitted, with the members' reasons."""
+
+    asset: str
+    """The fully qualified asset ID."""
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    needs: list[TermForm] = field(default_factory=list[TermForm])
+
+
+@dataclass(frozen=True, slots=True)
+class StepAnswer:
+    """The status of a step's intent."""
+
+    intent: str
+    outcome: StepOutcome
+    outputs: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
+    permit: str = ""
+    expires: int = 0
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    needs: list[TermForm] = field(default_factory=list[TermForm])
+    votes: dict[str, str] = field(default_factory=dict[str, str])
+    """Each member's vote on the latest vote request, or `silent` if it did not respond."""
+    governed_inputs: list[str] | None = None
+    """The fully qualified IDs of the inputs whose content is verified before use. None means all inputs."""
+    way: Way = "staged"
+    """The execution mode."""
+    ways: list[WayTried] = field(default_factory=list[WayTried])
+    """The execution modes that the node considered, lowest impact first. Empty if there was no choice."""
+    way_reason: str = ""
+    """Why the node chose this execution mode. Empty if there was no choice."""
+    left_waiting: list[SlotForm] = field(default_factory=list[SlotForm])
+    """Outputs that were not refused but are omitted from the permit because of an unmet requirement. A step that
+    requests only such an output waits until the requirement is met.
+    """
+    left_out: list[LeftOut] = field(default_factory=list[LeftOut])
+    """All outputs that were omitted from the permit or refused. If the step is still waiting after `wait_s`, this lists
+    all of its outputs.
+    """
+    apart: str = ""
+    """The environment in which results are isolated from the asset's readers. If empty, the result replaces the
+    previous version.
+    """
+    records_unbound: bool = False
+    """Whether the node can record versions without a content hash (see `ActuationForm`)."""
+    attest: bool = False
+    """Whether the step should submit new evidence, because it is waiting and a rule checks freshness."""
+    holds_sources: bool = False
+    """Whether the permit depends on code authorship or reviews. If so, the source files must not change."""
+    sealed: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the permitted outputs that must be sealed."""
+    sealed_inputs: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of a permitted step's inputs that are known to be sealed."""
+    salted: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the permitted outputs that get a salted digest, if their store supports it."""
+    shared: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the permitted outputs whose files the node needs for `comity share`."""
+    column_copies: list[ColumnCopy] = field(default_factory=list[ColumnCopy])
+    """The copies of classified columns that the intent declares."""
+    closed_inputs: list[str] = field(default_factory=list[str])
+    """If a permitted step writes a closed export, the fully qualified IDs of the inputs that are also closed exports.
+    """
+    in_audit_mode: bool = False
+    """Whether the step is `ungoverned` because of audit mode."""
+    exports: list[str] = field(default_factory=list[str])
+    """In audit mode, the fully qualified IDs of the outputs that are or look like exports. The step reports their
+    columns.
+    """
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings for the step's log. Included only in the response to a submission and in a response that permits the
+    step.
+    """
+
+    @property
+    def waits_for(self) -> list[TermForm]:
+        """The reasons why an undecided step waits, for people: declined approvals, needs, and why vouchers lack."""
+        return [*self.declined, *self.needs, *(term for term in self.causes if term.code in _VOUCHER_LACKS)]
+
+    @property
+    def declined(self) -> list[TermForm]:
+        """The causes that name who declined to approve."""
+        return [cause for cause in self.causes if cause.code == "approval_declined"]
+
+
+_VOUCHER_LACKS = frozenset(
+    {
+        "input_not_vouched",
+        "voucher_missing",
+        "voucher_held",
+        "voucher_votes_missing",
+        "owner_not_agreed",
+        "version_unsound",
+    }
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StartForm:
+    """A request to start work on an output. The node responds once the start record is on disk.
+
+    `run` is the orchestrator's ID for the run that does the work, and defaults to the intent's run. `resumes` is the
+    same as in `StepForm`.
+    """
+
+    intent: str
+    asset: str
+    partition: str = ""
+    run: str = ""
+    resumes: list[str] = field(default_factory=list[str])
+    goes_on: bool = False
+    """Whether an earlier step in the run may have started this output, as in a multi-step graph. If that start has no
+    result yet, it is returned.
+    """
+    also: list[str] = field(default_factory=list[str])
+    """Additional partitions of the asset to start together with this one, up to `STARTED_TOGETHER_MAX`."""
+    copies: bool = False
+    """Whether the output is written to a store from which only Comity copies data to partners."""
+    recipient: Recipient | None = None
+    """If the output's store supports sealing, the public key with which the output's key is encrypted."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartAnswer:
+    """The start record and the attempt number.
+
+    If the latest version was rolled back, `put_back` is the digest of the version that is current instead. The store
+    restores that version first, so that it remains the previous version.
+    """
+
+    start: str
+    attempt: int
+    put_back: str = ""
+    also: list[StartAnswer] = field(default_factory=list["StartAnswer"])
+    """The start records for the additional partitions, in order, up to the first one that cannot start."""
+    key: bytes = field(default=b"", repr=False)
+    """If the policy seals the output, its file header and key, encrypted for the recipient."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadForm:
+    """A request to verify an input before it is deserialized, containing its digest and its sidecar.
+
+    For a read outside a governed step, `intent` is empty. The node then verifies the data without recording a use.
+    """
+
+    intent: str
+    asset: str
+    digest: str
+    size: int
+    partition: str = ""
+    sidecar: str = ""
+    """The sidecar in base64. Empty if there is none."""
+    to_check: bool = False
+    """Whether the input is read only by a check, without an `intent`. A check writes nothing, so it may read a version
+    whose check failed.
+    """
+    realm: str = ""
+    """The version's environment, if `intent` is empty. Defaults to the environment of runs that specify no credential.
+    """
+    knows_salts: bool = False
+    """Set by `NodeClient.read`. Older clients cannot verify a salted version and receive an error that explains this.
+    """
+    fetched: bool = False
+    """Whether the data is a file fetched from the writer's node."""
+    views: list[str] = field(default_factory=list[str])
+    """If `asset` is a view, its name and the names of the views it depends on. The response then includes
+    `changed_sources`.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ReadAnswer:
+    """Whether the data may be used and, if not, why. `actuation` is the materialization record that it matches.
+
+    `rows` is the row count in that record. Compare it before you build the table. `sidecar` is returned for one of your
+    own assets that was read without a sidecar. Store it next to the data.
+
+    If the data belongs to a different version of your own asset, such as one that was rolled back, `put_back` is the
+    digest of the expected version. If the store still has that version, it restores and reads it.
+    """
+
+    admitted: bool
+    actuation: str = ""
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    rows: int | None = None
+    sidecar: str = ""
+    put_back: str = ""
+    bound: bool = True
+    """False if the record has no content hash, so the data cannot be verified against it."""
+    unrecorded_in: list[str] = field(default_factory=list[str])
+    """The names of the coalitions whose policy covers the asset but that have no record of this version."""
+    media_type: str = ""
+    """If the digest does not match the expected version, that version's media type, which determines how to hash the
+    data.
+    """
+    pseudonym_keys: list[str] = field(default_factory=list[str])
+    """If the digest does not match the expected version, the IDs of that version's pseudonym keys."""
+    changed_sources: list[str] = field(default_factory=list[str])
+    """The assets that a view depends on whose latest version differs from the one in the view's lineage."""
+
+
+@dataclass(frozen=True, slots=True)
+class WithheldForm:
+    """Data withheld by an obligation. `values` is stored only on this node and is not included in any record."""
+
+    obligation: str
+    column: str
+    rows: int
+    values: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class ActuationForm:
+    """The result of the work on a started output."""
+
+    intent: str
+    start: str
+    asset: str
+    digest: str
+    size: int
+    media_type: str
+    partition: str = ""
+    rows: int = 0
+    columns: list[str] = field(default_factory=list[str])
+    duration_ms: int = 0
+    withheld: list[WithheldForm] = field(default_factory=list[WithheldForm])
+    bound_by: Literal["", "nothing", "table", "value"] = ""
+    """What `digest` covers. Empty means the raw bytes. For other values, see `Content.bound_by` in
+    docs/spec/execution.md.
+    """
+    also: list[ActuationForm] = field(default_factory=list["ActuationForm"])
+    """Additional versions of the asset to record with this one, up to `STARTED_TOGETHER_MAX`."""
+    dataset: DatasetForm | None = None
+    """The version's location, for OpenLineage. It is stored only on this node and is not included in any record."""
+    subjects: str = ""
+    """The digest of the version's data subject index, which must already be uploaded. Empty if there is no index."""
+    pseudonym_keys: list[str] = field(default_factory=list[str])
+    """The IDs of the version's pseudonym keys, in hex."""
+    signature: bytes = b""
+    """The attested process's signature over the content. Required at tier 2 and above."""
+    older_columns: list[str] = field(default_factory=list[str])
+    """The columns in which the store was observed to retain values from earlier runs. They must not lose a class."""
+    seal: bytes = b""
+    """If the version was sealed, the seal from the header that was returned when the output was started."""
+    salted: bool = False
+    """Whether `digest` is salted. The salt is not included in any record."""
+    columns_withheld: list[str] | None = None
+    """The columns that Comity removed from the step's table, or None if unknown. Empty names are only counted."""
+    shared_digest: str = ""
+    """The digest of the Parquet file uploaded for partners, if the store uses a different format."""
+    shared_size: int = 0
+    partitioning: Partitioning | None = None
+    """How a shared asset is partitioned. The node sends this to the share's recipients, but does not include it in any
+    record.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ActuationAnswer:
+    """The materialization record, and the base64-encoded sidecar to store next to the data."""
+
+    actuation: str
+    sidecar: str
+    also: list[ActuationAnswer] = field(default_factory=list["ActuationAnswer"])
+    """The results for the additional versions, in order, up to the first one that was not recorded."""
+    not_shared: list[TermForm] = field(default_factory=list[TermForm])
+    """For a shared asset, why some or all recipients cannot fetch these versions."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings about the recorded asset, for the step's log."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardForm:
+    """A staged result that is discarded because it exceeds its permit, with the reasons."""
+
+    intent: str
+    start: str
+    asset: str
+    digest: str
+    size: int
+    media_type: str
+    causes: list[TermForm]
+    partition: str = ""
+    rows: int = 0
+    columns: list[str] = field(default_factory=list[str])
+    passed: bool = False
+    """True if the result complies with its permit and is discarded only because it is a dry run."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardAnswer:
+    """The staged result's record, and the record that explains why it was discarded."""
+
+    actuation: str
+    verification: str
+
+
+@dataclass(frozen=True, slots=True)
+class InputRead:
+    """A version that a step read before it failed."""
+
+    actuation: str
+    columns: list[str] = field(default_factory=list[str])
+    """The columns that were withheld from it, according to the orchestrator's log."""
+
+
+@dataclass(frozen=True, slots=True)
+class RefusalForm:
+    """A step that the pipeline integration refused without a vote, with the message that Dagster shows.
+
+    If `inputs` is set, the step's own function failed instead. The node stores that report only if data was withheld
+    from those inputs.
+    """
+
+    run: str
+    step: str
+    assets: list[str]
+    """The assets that the step materializes."""
+    message: str
+    codes: list[str] = field(default_factory=list[str])
+    inputs: list[InputRead] = field(default_factory=list[InputRead])
+
+
+@dataclass(frozen=True, slots=True)
+class RefusalAnswer:
+    """The node's time in Unix seconds, and a message for each input from which data was withheld."""
+
+    at: int
+    withheld: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class CheckForm:
+    """The result of an orchestrator's check on one version of an asset.
+
+    `actuation` is the version's ID. A failed check with the severity `warn` does not block use of the version.
+    """
+
+    asset: str
+    actuation: str
+    check: str
+    passed: bool
+    partition: str = ""
+    severity: Literal["error", "warn"] = "error"
+    realm: str = ""
+    """The preview that ran the check, if any. Its result for a production version is not recorded, and the response
+    has an empty `observation`."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckAnswer:
+    """The observation that records the result, and whether voters accept your organization's reports on the version."""
+
+    observation: str
+    counts: bool
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationForm:
+    """A report on a version. `name` is an asset with its partition, or a materialization record ID."""
+
+    name: str
+    outcome: Literal["passed", "failed"]
+    partition: str | None = None
+    checks: list[TermForm] = field(default_factory=list[TermForm])
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationAnswer:
+    """The record and its subject. `counts` is true if verification failed and voters accept your report."""
+
+    verification: str
+    actuation: str
+    asset: str
+    partition: str
+    outcome: str
+    counts: bool
+
+
+@dataclass(frozen=True, slots=True)
+class WithdrawalForm:
+    """The ID of a verification, observation, or intent from this node to withdraw."""
+
+    record: str
+
+
+@dataclass(frozen=True, slots=True)
+class WithdrawalAnswer:
+    """The revocation, and the record that it withdraws."""
+
+    revocation: str
+    record: str
+
+
+@dataclass(frozen=True, slots=True)
+class WeightTerm:
+    """A component of an intent's weight, in parts per million. The codes are listed in docs/spec/weighting.md."""
+
+    code: str
+    source: str
+    ppm: int
+
+
+@dataclass(frozen=True, slots=True)
+class Weighed:
+    """The weight of the work on one asset. `checks` lists the checks that its inputs passed, as named in rules."""
+
+    asset: str
+    ppm: int
+    terms: list[WeightTerm] = field(default_factory=list[WeightTerm])
+    checks: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class ExplainAnswer:
+    """The predicted decision. Each entry in `lifts` is a minimal set of requirements that would unblock the step."""
+
+    outcome: StepOutcome
+    outputs: list[PermittedOutput] = field(default_factory=list[PermittedOutput])
+    causes: list[TermForm] = field(default_factory=list[TermForm])
+    needs: list[TermForm] = field(default_factory=list[TermForm])
+    lifts: list[list[TermForm]] = field(default_factory=list[list[TermForm]])
+    tier: int = 0
+    """The assumed trust tier of the process, or 0 if the node evaluated the evidence in the request."""
+    way: Way = "staged"
+    """The execution mode that the node would choose."""
+    ways: list[WayTried] = field(default_factory=list[WayTried])
+    """The execution modes that the node considered, lowest impact first. Empty if there is no choice."""
+    weights: list[Weighed] = field(default_factory=list[Weighed])
+    """One entry for each asset that would be materialized."""
+    way_reason: str = ""
+    """Why the node would choose this execution mode, as in `StepAnswer`."""
+    inputs_supposed: list[str] = field(default_factory=list[str])
+    """The fully qualified IDs of the inputs that are not materialized yet and that the node assumed to exist."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Warnings about obligations that probably count something other than what was intended."""
+    lifted: list[list[PermittedOutput]] = field(default_factory=list[list[PermittedOutput]])
+    """For each entry in `lifts`, the outputs that would then be permitted, with their columns and obligations."""
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedForm:
+    """A version that is copied to partners."""
+
+    actuation: str
+    copy: str
+    """The file in the exchange directory, or the directory that contains its partitions."""
+    exchange: str
+    """The exchange directory, which is shared with partners."""
+    wildcard: str = ""
+    """The pattern that matched the asset. Empty if the asset was listed by name."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartnerAsset:
+    """The latest committed version of one partition of a partner's asset, as verified by this node."""
+
+    asset: str
+    """The fully qualified asset ID."""
+    actuation: str
+    digest: str
+    media_type: str
+    generation: int
+    made_at: int
+    governance: GovernanceForm
+    partition: str = ""
+    rows: int = 0
+    columns: list[str] = field(default_factory=list[str])
+    out_of_date: bool = False
+    """Whether a withdrawal has made the version out of date. Such versions are listed only on request and cannot be
+    read.
+    """
+    shared: bool = False
+    """Whether the writer shares, or previously shared, the asset with your organization through its node."""
+    is_share_stopped: bool = False
+    """Whether the writer has stopped that share."""
+    problem: str = ""
+    """Why no step can read the version, such as a failed check. These versions are listed only with `complete`."""
+    partitioning: Partitioning | None = None
+    """The writer's partitioning, if known. Set only on the first row for each asset."""
+    is_truncated: bool = False
+    """Whether the asset has partitions that this listing omits."""

@@ -1,0 +1,119 @@
+"""Keeps `reach.json`, the note of the assets that a coalition decides on, if a node has several coalitions.
+
+The note is kept apart from the coalition's file and its store.
+If one of these is damaged, the note says which steps have to wait. Without a note, all steps wait.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.epoch_signing import epoch_of
+from comity.node.core.covered_assets import Reach
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, write_file
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from comity.node.core.core import CoalitionCore
+
+NOTE_BYTES_MAX: Final = 16_777_216
+"""Some hundred thousand names of assets."""
+HEADS_READ_MAX: Final = 200_000
+"""Partitions that are read to find the assets of one domain. If there are more, the whole domain counts."""
+
+
+def read_note(home: Home) -> Reach | None:
+    """The note of a coalition; None if it is missing or damaged."""
+    try:
+        return msgspec.json.decode(read_file(home.reach, NOTE_BYTES_MAX)[0], type=Reach)
+    except (ConfigError, msgspec.MsgspecError, UnicodeError, RecursionError):
+        return None
+
+
+def write_note(home: Home, reach: Reach) -> None:
+    """Raises: ConfigError: the note cannot be written."""
+    if reach != read_note(home):
+        write_file(home.reach, msgspec.json.encode(reach, order="deterministic"))
+
+
+def reach_of(home: Home) -> Reach:
+    """The reach of a coalition that is not open: its note, and what its file adds if that can be read."""
+    reach = read_note(home)
+    with suppress(ConfigError):
+        return _with_file(reach, home, read_coalition(home.coalition))
+    return reach or Reach(home.within[:16] or "first", home.within)
+
+
+def _with_file(reach: Reach | None, home: Home, file: CoalitionFile) -> Reach:
+    from comity.node.coalition.epoch_view import bodies_missing, policies_of
+
+    if file.coalition is None or not file.epochs or bodies_missing(file, file.epochs[-1]):
+        raise ConfigError(f"{home.coalition} doesn't contain the policies for its latest epoch.")
+    if reach is None:
+        has_run = home.store_at(read_config(home.config).store).exists() or home.has_run.exists()
+        reach = Reach(file.name, file.coalition.hex(), assets=None if has_run else frozenset())
+    policies = policies_of(file, file.epochs[-1]).values()
+    members = (member for epoch in file.epochs for member in epoch_of(epoch).members)
+    return replace(
+        reach,
+        patterns=reach.patterns | {rule.pattern for policy in policies for rule in policy.assets},
+        domains=reach.domains | {domain for member in members for domain in member.namespaces},
+    )
+
+
+class CoveredAssetsKeeper:
+    """Keeps the note of an open coalition up to date. It runs in the worker's thread."""
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._reach: Reach | None = None
+
+    def follow(self, core: CoalitionCore) -> None:
+        """Note the policies in force, if the home has several coalitions.
+
+        Raises:
+            ConfigError: the note cannot be written.
+        """
+        governance = core.holdings.governance()
+        if governance is None or not self._home.has_several:
+            return
+        patterns = frozenset(rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets)
+        reach = Reach(
+            core.name, core.coalition.hex(), patterns, frozenset(core.holdings.domains), frozenset()
+        )
+        if self._reach is not None and replace(self._reach, assets=frozenset()) == reach:
+            return
+        # Only the note knows the assets of previews.
+        before = read_note(self._home)
+        assets = set(before.assets or ()) if before is not None else set[str]()
+        members = (epoch.members.get(core.identity.member) for epoch in core.holdings.chain)
+        for domain in {domain for member in members if member is not None for domain in member.namespaces}:
+            if patterns.isdisjoint(("*/**", f"{domain}/**")):
+                heads = core.store.heads_below(domain, core.coalition, limit=HEADS_READ_MAX)
+                assets.update(head.asset for head in heads)
+                if len(heads) == HEADS_READ_MAX:
+                    reach = replace(reach, patterns=reach.patterns | {f"{domain}/**"})
+        self._keep(replace(reach, assets=frozenset(name for name in assets if not reach.covers(name))))
+
+    def add(self, assets: Iterable[str]) -> None:
+        """Note own assets before their versions are stored.
+
+        Raises:
+            ConfigError: the note cannot be written.
+        """
+        reach = self._reach
+        if reach is not None and (new := {asset for asset in assets if not reach.covers(asset)}):
+            self._keep(replace(reach, assets=frozenset(new.union(reach.assets or ()))))
+
+    def _keep(self, reach: Reach) -> None:
+        write_note(self._home, reach)
+        self._reach = reach

@@ -1,0 +1,54 @@
+"""Words an ending for the health, the doctor and a step's log, with the command that renews it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from comity.node.client.expiry_schemas import Ending, EndingKind, HealthProblem
+from comity.node.messages.escaping import word
+from comity.node.node_dir.node_directory import ORGANIZATION_KEY, Home
+from comity.protocol.serialization.toml_values import date_of
+
+CHECK_OF: Final[Mapping[EndingKind, str]] = {
+    "certificate": "certificate",
+    "credential": "credentials",
+    "token": "workers",
+    "consent": "owner_policy",
+}
+"""The doctor's check for an ending. All other kinds belong to `ENDS`."""
+ENDS: Final = "ends"
+ENDING_CHECKS: Final = (*CHECK_OF.values(), ENDS)
+
+
+def ending_problem(ending: Ending, now: int, home: Home | None) -> HealthProblem:
+    sentence = ending_sentence(ending, now) + (f": {ending.obstacle}" if ending.obstacle else "")
+    is_wrong = ending.ends <= now and ending.is_default and ending.kind != "consent"
+    check = CHECK_OF.get(ending.kind, ENDS)
+    return {
+        "check": check,
+        "verdict": "wrong" if is_wrong else "warning",
+        "about": ending.name,
+        "sentence": sentence,
+        "command": renewal_command(ending, home),
+    }
+
+
+def ending_sentence(ending: Ending, now: int) -> str:
+    return f"{ending.what} {'expired' if ending.ends <= now else 'expires'} on {date_of(ending.ends)}"
+
+
+def renewal_command(ending: Ending, home: Home | None) -> str:
+    """The command that renews something, from any folder of the node's machine; empty if no command can."""
+    if ending.obstacle:
+        return ""
+    command = "comity renew" if ending.is_default else f"comity renew {ending.id[:12]}"
+    command += home_option(home)
+    if ending.needs_key == "holder":
+        return f"{command} --key FILE"
+    has_key = home is None or home.key(ORGANIZATION_KEY).exists() or home.devices.exists()
+    return f"{command} --organization-key FILE" if ending.needs_key and not has_key else command
+
+
+def home_option(home: Home | None) -> str:
+    return f" --home {word(home.path.absolute())}" if home is not None else ""

@@ -1,0 +1,224 @@
+"""Verifies a coalition file, and checks that a home can join it. So nobody has to trust the author of a draft."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.attestation.authority.epochs import EpochState
+from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
+from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.state_machines.record_set import Holdings
+from comity.node.coalition.cards import Card
+from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.epoch_signing import certificate_for, draft_unsigned, epoch_of, require_begun
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.errors import ConfigError, DecodeError, VerificationError
+from comity.protocol.serialization.body_decoding import decode_body
+
+
+@dataclass(frozen=True, slots=True)
+class CoalitionStanding:
+    """The state of a coalition file after its records were verified.
+
+    Attributes:
+        epoch: the newest epoch that all have signed; None before all have signed the genesis.
+        unsigned: members that have not signed the draft.
+        uncertified: nodes of members of the newest epoch, or of the draft, without a certificate.
+        missing: bodies that the newest epoch names and the file does not hold.
+    """
+
+    epoch: EpochState | None
+    unsigned: tuple[str, ...]
+    uncertified: tuple[str, ...]
+    missing: tuple[str, ...]
+
+    @property
+    def complete(self) -> bool:
+        """Whether the file can be joined and nothing waits for a signature."""
+        return self.epoch is not None and not (self.unsigned or self.uncertified or self.missing)
+
+
+def verified(file: CoalitionFile) -> tuple[Holdings, CoalitionStanding]:
+    """Verify every record of a file.
+
+    Raises:
+        ConfigError: a record does not verify; the message names it and says why.
+    """
+    holdings = Holdings(ENGINES)
+    try:
+        for record in file.epochs:
+            holdings.adopt(record, commits=file.of_kind("commit"))
+        _verify_draft(file)
+        _verify_newcomers(file)
+    except (VerificationError, DecodeError) as exc:
+        raise ConfigError(f"The coalition file failed verification: {exc}") from exc
+    missing: tuple[str, ...] = ()
+    if file.epochs:
+        newcomers = newcomers_of(file)
+        known = [r for r in file.records if r.header.kind != "epoch" and r.header.member not in newcomers]
+        admission = holdings.admit(known)
+        if admission.rejected:
+            raise ConfigError(f"The coalition file failed verification: {admission.rejected[0][1]}")
+        missing = tuple(f"policy or taxonomy {digest.hex()[:16]}" for digest in holdings.missing_bodies())
+    names = {member.id for member in epoch_of(file.newest).members} if file.newest else set[str]()
+    standing = CoalitionStanding(
+        epoch=holdings.epoch if file.epochs else None,
+        unsigned=draft_unsigned(file),
+        uncertified=tuple(
+            node.node
+            for entry in file.members
+            if entry.id in names
+            for node in entry.nodes
+            if certificate_for(file.records, node.node, node.key) is None
+        ),
+        missing=missing,
+    )
+    return holdings, standing
+
+
+def newcomers_of(file: CoalitionFile) -> frozenset[str]:
+    """The members that the draft adds: the newest epoch does not have them."""
+    if file.draft is None or not file.epochs:
+        return frozenset()
+    return frozenset(member.id for member in epoch_of(file.draft).members).difference(file.in_force)
+
+
+def _verify_newcomers(file: CoalitionFile) -> None:
+    """Verify the records that newcomers have signed so far, under the keys that the draft gives them.
+
+    A newcomer may have been a member before. Its records of that time verify under the keys that it had then.
+    """
+    newcomers = newcomers_of(file)
+    if file.draft is None or not newcomers:
+        return
+    directory = KeyDirectory()
+    for epoch in map(epoch_of, (*file.epochs, file.draft)):
+        directory.admit_members(epoch.members, epoch.ballot_keys)
+    for record in file.records:
+        if record.header.kind != "epoch" and record.header.member in newcomers:
+            verify(record, directory)
+
+
+def _verify_draft(file: CoalitionFile) -> None:
+    if file.draft is None:
+        return
+    members = [*epoch_of(file.draft).members, *file.in_force.values()]
+    verify_epoch(file.draft, {key_id(key): key for member in members for key in member.keys})
+
+
+def require_author(file: CoalitionFile) -> None:
+    """Check that a draft is signed by the member that it names as its author, so that it is that member's own.
+
+    Raises:
+        ConfigError: the author is not a member, or has not signed the draft.
+    """
+    if file.draft is None:
+        return
+    header = file.draft.header
+    members = epoch_of(file.epochs[-1] if file.epochs else file.draft).members
+    keys = {key_id(key) for member in members if member.id == header.member for key in member.keys}
+    if header.key not in keys or header.key not in {signature.key for signature in file.draft.signatures}:
+        raise ConfigError(
+            f"Epoch {header.number} lists {header.member} as its author, but {header.member} has not signed"
+            " it, so someone else must have created it. Don't sign it. Ask the sender where it came from."
+        )
+
+
+def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
+    """Check that a node can take part: everything verifies, is signed by all, and names the node's own keys.
+
+    Raises:
+        ConfigError: it cannot; the message says why and who has to do what.
+    """
+    holdings, standing = verified(file)
+    if standing.epoch is None:
+        raise ConfigError(
+            f"The first epoch is still missing signatures from {', '.join(standing.unsigned)}. Each of these"
+            " members must run `comity coalition sign FILE`."
+        )
+    epoch = standing.epoch
+    require_begun(epoch.body, epoch.number, now)
+    member = epoch.members.get(card.member)
+    if member is None:
+        raise ConfigError(
+            f"{card.member} is not a member in epoch {epoch.number}. {_admission_hint(file, card.member)}"
+        )
+    if card.organization_key not in member.keys:
+        raise ConfigError(
+            f"This node's organization key doesn't match any key that epoch {epoch.number} lists for"
+            f" {card.member}."
+        )
+    if standing.missing:
+        raise ConfigError(
+            f"The coalition file is missing {', '.join(standing.missing)}. Get a newer file from a member."
+        )
+    certificate = certificate_for(file.records, card.node, card.node_key)
+    if certificate is None:
+        raise ConfigError(
+            f"The coalition file has no certificate for the current key of {card.node}. To add one, run:",
+            command="comity coalition sign FILE",
+        )
+    body = decode_body(certificate, NodeCertificate)
+    if body.transport_key != card.transport_key:
+        raise ConfigError(
+            f"The certificate for {card.node} was issued for a different transport key. To add a new"
+            " certificate, run:",
+            command="comity coalition sign FILE",
+        )
+    if not body.not_before <= now < body.not_after:
+        raise ConfigError(
+            f"According to this machine's clock, the certificate for {card.node} has expired or is not yet"
+            " valid. Correct the clock, or sign the coalition file again."
+        )
+    if not any(engine in ENGINES for engine in epoch.body.engines):
+        raise ConfigError(
+            "The coalition doesn't accept the evaluation engine in this version of Comity. Accepted"
+            f" engines: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
+        )
+    if holdings.governance() is None:
+        raise ConfigError(
+            "The coalition file is missing its taxonomy or policies. Get a newer file from a member."
+        )
+    return holdings
+
+
+def _admission_hint(file: CoalitionFile, member: str) -> str:
+    """Say how an organization that is not in the newest epoch becomes a member."""
+    todo = (
+        "An existing member can admit it by running `comity coalition admit CARD`, after which all members"
+        " must sign."
+    )
+    if file.draft is None:
+        return todo
+    drafted = f"A draft of epoch {file.draft.header.number} is awaiting signatures"
+    if member not in {entry.id for entry in epoch_of(file.draft).members}:
+        return f"{drafted}, but doesn't include {member} either. {todo}"
+    unsigned = ", ".join(draft_unsigned(file))
+    return (
+        f"{drafted} and will make it a member. These members still need to run `comity coalition sign FILE`:"
+        f" {unsigned}"
+    )
+
+
+def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
+    """Check that a file continues the one that a home has already.
+
+    Raises:
+        ConfigError: the file is of another coalition, ends at an older epoch, or has another chain of epochs.
+    """
+    if held.coalition != file.coalition:
+        raise ConfigError(
+            "This node already belongs to a different coalition. Use a separate node directory for this one."
+        )
+    if len(file.epochs) < len(held.epochs):
+        raise ConfigError(
+            f"The coalition file is out of date. Its latest epoch is {len(file.epochs) - 1}, but this node"
+            f" already has epoch {len(held.epochs) - 1}. Get a newer file from a member."
+        )
+    for known, offered in zip(held.epochs, file.epochs, strict=False):
+        if known.id != offered.id:
+            raise ConfigError(
+                f"Epoch {known.header.number} in the coalition file differs from epoch {known.header.number}"
+                " on this node."
+            )

@@ -1,0 +1,167 @@
+"""Tells by its name whether a column probably names a person or leads to one, and why.
+
+`comity init` proposes rules from this. People look at them, so few wrong guesses matter more than a complete list: a
+name has to end with a word that is clear in itself (`contact_email`, but not `emails_sent`). Words such as `name` or
+`address` count only in a table of persons.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+from unicodedata import combining, normalize
+
+from comity.protocol.serialization.name_escaping import parts_of
+
+_WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
+_BEHIND: Final = frozenset(
+    (
+        "home",
+        "main",
+        "mobile",
+        "new",
+        "old",
+        "original",
+        "primary",
+        "private",
+        "raw",
+        "secondary",
+        "text",
+        "work",
+    )
+)
+"""Words that may follow the personal word, as in `email_primary`."""
+_COUNTED: Final = frozenset(("count", "has", "is", "num", "opted", "total", "verified"))
+"""Words that make another thing of the column, as in `has_email`."""
+_SOMEBODY: Final = (
+    "(applicant|author|client|contact|customer|donor|employee|guest|holder|instructor|member|passenger|patient|payer|person"
+    "|student|user)"
+)
+_PART: Final = "( (address|line|name|street|postal code|zip( code)?))?"
+"""A part of an address."""
+
+_CLEAR: Final[Mapping[str, str]] = {
+    "an email address": (
+        "e ?mail( ?(address|adresse|adres|addr|id))?|mail ?(address|adresse)|courriel"
+        "|correo( electronico)?|posta elettronica|e ?post(adress)?|メール(アドレス)?|邮箱|电子邮件"
+    ),
+    "a phone number": (
+        "(tele)?(phone|fon)( ?(no|nr|num|number|nummer))?"
+        "|(mobile|cell|handy|fax)( ?(no|nr|number|nummer|phone))|handynummer|msisdn|telefon(nummer|nr|o|e|a)?"
+        "|tel( ?nr)?|numero (de )?telef(one|ono)|telefoonnummer|movil|celular|cellulare|電話番号|电话"
+        "|手机号?|телефон"
+    ),
+    "a person's name": (
+        "(first|last|middle|maiden|given|family|fore|sur|nick|birth|user) ?name|name (first|last)"
+        f"|{_SOMEBODY} (full |preferred )?name"
+        "|surname|lname|fname|(vor|nach|zu|familien|geburts|kunden|patienten|mitarbeiter|benutzer)name"
+        "|prenom|nom (de )?famille|nom (du )?(client|patient)|apellidos?|primer apellido|nome completo"
+        "|nombre completo|cognome|sobrenome|apelido|(voor|achter|klant)naam|(for|efter|etter)na(m|v)n"
+        "|nazwisko|imie|氏名|姓名|фамилия"
+    ),
+    "a date of birth": (
+        "(date|year) of birth|birth ?(date|day|dt|year)|dob|geburts(datum|tag)|date (de )?naissance"
+        "|fecha (de )?nacimiento|data (di )?nascita|data (de )?nascimento|geboorte ?datum|fodsels(dato|dag)"
+        "|fodelse(datum|dag)|data urodzenia|生年月日|出生日期|дата рождения"
+    ),
+    "a postal address": (
+        f"((home|street|postal|mailing|billing|shipping|residential|delivery) ?address|{_SOMEBODY} address){_PART}"
+        f"|{_SOMEBODY} (zip( code)?|postal code)"
+        "|strasse|hausnummer|strassenname|wohnort|(wohn|post|liefer|rechnungs)(an|adresse)(schrift)?"
+        "|adresse postale|domicilio|direccion|indirizzo|endereco|woonadres|huisnummer|住所"
+    ),
+    "a personal ID number": (
+        "ssn|social security( ?(no|nr|num|number))?|(national|citizen|passport|personal) ?(id|no|number)"
+        "|passport|passnummer|driver s? ?licen[cs]e( ?(no|number))?"
+        "|(steuer|versicherten|sozialversicherungs|ausweis) ?(id|nummer|nr)|nhs ?(no|number)|mrn"
+        "|medical record number|numero (de )?securite sociale|dni|nif|nie|curp|cpf|bsn"
+        "|(patient|student) ?(id|identifier|key|no|nr|number)|id (patient|student)"
+        "|patienten ?(id|nr|nummer)|matrikelnummer"
+        "|codice fiscale|person ?nummer|personnr|cpr( ?(nr|nummer))?|pesel|身份证号?|マイナンバー"
+    ),
+    "a bank account or card number": (
+        "iban|(bank|card|credit card|debit card) ?(account|no|nr|num|number|pan)|kontonummer"
+        "|kreditkarten(nummer|nr)|numero (de )?(tarjeta|carte|compte)"
+    ),
+    "an IP address or device ID": (
+        "ip( ?(v ?4|v ?6|addr|address|adresse))|(browser|client|remote|source|user|visitor) ip|remote addr"
+        "|mac address|imei"
+    ),
+}
+"""Kinds of personal data, each with the names of its columns: in English, German, French, Spanish, Italian, Portuguese,
+Dutch, the languages of Scandinavia, Polish, Russian, Japanese and Chinese. Spaces stand between words; accents are left
+out."""
+_OF_PERSONS: Final[Mapping[str, str]] = {
+    "a person's name": "(full |display )?name|nom|nombre|nome|naam|navn|namn|nazwa",
+    "a postal address": (
+        "address( line)?|adresse|adres|adress|street|direccion|zip( ?code)?|post ?code|postal code|plz"
+        "|postleitzahl|code postal|codigo postal"
+    ),
+}
+"""Names that tell something of a person in a table of persons alone. One letter may stand in front, as in `c_name`."""
+_PERSONS: Final = re.compile(
+    "patients?|customers?|users?|employees?|persons?|people|clients?|members?|students?|donors?|subscribers?|guests?"
+    "|contacts?|applicants?|citizens?|passengers?|patienten|kunden|mitarbeiter|personen|nutzer|benutzer|versicherte"
+    "|schueler|utilisateurs|employes|personnes|pacientes|clientes|usuarios|empleados|personas|pazienti|clienti|utenti"
+    "|dipendenti|persone|klanten|medewerkers|gebruikers|funcionarios|pessoas|patienter|pasienter|kunder|pacjenci"
+    "|klienci"
+)
+
+USUAL_NAMES: Final = """
+    email e_mail email_address e_mail_address emailaddress mail_address e_mail_adresse
+    phone phone_number phonenumber phone_no telephone mobile_number telefon telefonnummer
+    first_name firstname last_name lastname middle_name given_name family_name surname user_name username
+    customer_name patient_name contact_name employee_name vorname nachname
+    birth_date birthdate birthday date_of_birth dob geburtsdatum
+    home_address street_address postal_address billing_address shipping_address
+    ssn social_security_number passport_number national_id patient_id mrn iban card_number ip_address
+"""
+"""The last words of the most usual personal names. Proposed rules look for them in tables that nobody has seen yet."""
+
+
+def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
+    """The columns that probably name a person or lead to one, each with what it seems to hold.
+
+    Args:
+        table: the name of the asset. It can say that each row is a person.
+    """
+    words = {column: _words(column) for column in columns}
+    kinds = {column: _kind_of(parts, _PATTERNS) for column, parts in words.items()}
+    about = _words(parts_of(table)[-1])
+    if (about and _PERSONS.fullmatch(about[-1])) or not _TELLING.isdisjoint(kinds.values()):
+        kinds |= {
+            column: kinds[column] or _kind_of(parts, _PATTERNS_OF_PERSONS) for column, parts in words.items()
+        }
+    return {column: what for column, what in kinds.items() if what}
+
+
+def looking_personal(table: str, columns: Collection[str]) -> list[str]:
+    """The columns to point out to a reader. A wrong hint costs little, so `name` counts in any table."""
+    personal = personal_columns(table, columns)
+    return [column for column in columns if column in personal or _words(column) == ["name"]]
+
+
+def _unaccented(text: str) -> str:
+    folded = text.replace("ß", "ss").replace("ø", "o").replace("Ø", "O").replace("ł", "l")
+    return "".join(char for char in normalize("NFKD", folded) if not combining(char))
+
+
+def _words(name: str) -> list[str]:
+    """The words of a name in lower case, without accents and digits."""
+    return [word.lower() for word in _WORDS.findall(_unaccented(name))]
+
+
+_PATTERNS: Final = {what: re.compile(f"(?:.* )?(?:{_unaccented(names)})") for what, names in _CLEAR.items()}
+_PATTERNS_OF_PERSONS: Final = {what: re.compile(f"(?:. )?(?:{names})") for what, names in _OF_PERSONS.items()}
+_TELLING: Final = frozenset(("a person's name", "a date of birth"))
+"""A table with such a column is one of persons."""
+
+
+def _kind_of(words: list[str], patterns: Mapping[str, re.Pattern[str]]) -> str:
+    while len(words) > 1 and words[-1] in _BEHIND:
+        words = words[:-1]
+    if not _COUNTED.isdisjoint(words) or words[:1] == ["n"]:
+        return ""
+    name = " ".join(words)
+    return next((what for what, pattern in patterns.items() if pattern.fullmatch(name)), "")

@@ -1,0 +1,215 @@
+"""A node's part in gossip: it announces new records of its organization, and pulls records that others announce.
+
+The node also works without gossip. Gossip is faster than anti-entropy, reaches nodes without a direct connection, and
+informs consumers of a new version before they ask.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from comity.gossip.gossip import Gossip, GossipMessage, interval_s
+from comity.node.core.core import CoalitionCore
+from comity.node.core.outgoing import News
+from comity.node.core.service import Service
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.notices import Notice, SlotHead, decode_notice, encode_notice
+from comity.protocol.limits import NOTICE_BYTES_MAX, NOTICE_HEADS_MAX, NOTICE_RECORDS_MAX
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.identifiers import member_of, sha256
+
+OTHERS_MAX: Final = 3
+"""Nodes that are asked instead of an author that is not connected."""
+PULL_S: Final = 10.0
+"""Time limit for all pulls that one notice causes."""
+TURNS: Final = 2
+"""Rounds in which others are asked. If three of a dozen nodes lie, they cannot fill both rounds."""
+AGAIN_S: Final = 1.0
+"""Pause before the next round. A node that forwards a notice may still be pulling the records that it names."""
+NOTICES_WAITING_MAX: Final = 4
+"""Notices of one author that wait while an earlier notice is processed. If there are more, the oldest are dropped."""
+
+log = structlog.get_logger("comity.node")
+PENDING_MAX: Final = 1_024
+"""Ids, and heads, that wait for a notice. If there are more, the oldest are dropped, and peers get them by pulling."""
+
+
+class GossipTask:
+    """Publishes and receives notices until `run` is cancelled. The service calls `tell` when it has news."""
+
+    def __init__(self, service: Service, gossip: Gossip) -> None:
+        self._service = service
+        self._gossip = gossip
+        self._pending = UnpublishedNews(service.core.coalition)
+        self._more = trio.Event()
+        self._waiting: dict[str, deque[bytes]] = {}
+        service.on_news = self.tell
+
+    def tell(self, news: News) -> None:
+        """Announce news with the next notice."""
+        self._pending.add(news)
+        self._more.set()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._publish_notices)
+            heard = self._gossip.heard()
+            task_status.started()
+            async with heard:
+                async for message in heard:
+                    self._queue_notice(message, nursery)
+
+    def _queue_notice(self, message: GossipMessage, nursery: trio.Nursery) -> None:
+        """Process one notice of each author at a time.
+
+        An author that announces records that do not exist therefore delays only its own notices.
+        """
+        waiting = self._waiting.get(message.author)
+        if waiting is not None:
+            waiting.append(message.payload)
+            return
+        self._waiting[message.author] = deque([message.payload], NOTICES_WAITING_MAX)
+        nursery.start_soon(self._process_notices_of, message.author)
+
+    async def _process_notices_of(self, author: str) -> None:
+        waiting = self._waiting[author]
+        try:
+            while waiting:
+                await self._service.unharmed(author, partial(self._look, author, waiting.popleft()))
+        finally:
+            del self._waiting[author]
+
+    async def _publish_notices(self) -> None:
+        """Publish notices at the pace that the number of connected nodes allows. Later news waits for the next one."""
+        while True:
+            await self._more.wait()
+            self._more = trio.Event()
+            while self._pending:
+                self._gossip.publish(self._pending.take())
+                await trio.sleep(interval_s(1 + len(self._service.connected_nodes())))
+
+    async def _look(self, author: str, payload: bytes) -> None:
+        """Pull the records that a notice names and this node lacks, from the author or from a few other nodes."""
+        core = self._service.core
+        try:
+            wanted = await self._service.call(partial(lacking, core, member_of(author), payload))
+        except DecodeError as exc:
+            log.debug("notice_unreadable", peer=author, detail=str(exc))
+            return
+        with trio.move_on_after(PULL_S):
+            if wanted.records:
+                await self._fetch(author, wanted.records)
+            for asset, partition in wanted.heads:
+                about = f"{asset} {partition}".encode()
+                for name in self._sources(author, about):
+                    await self._service.fetch_head_from(asset, partition, [name])
+                    # If a node answers with nothing or with an older version, the next node is asked.
+                    left = await self._service.call(partial(lacking, core, member_of(author), payload))
+                    if (asset, partition) not in left.heads:
+                        break
+
+    async def _fetch(self, author: str, records: tuple[bytes, ...]) -> None:
+        """Ask for records. If the author is not connected, other nodes are asked in up to `TURNS` rounds."""
+        about = b"".join(records)
+        for turn in range(1 if author in self._service.connected_nodes() else TURNS):
+            if turn:
+                await trio.sleep(AGAIN_S)
+            if await self._service.fetch(records, self._sources(author, about, turn)):
+                return
+
+    def _sources(self, author: str, about: bytes, turn: int = 0) -> list[str]:
+        connected = self._service.connected_nodes()
+        if author in connected:
+            return [author]
+        return fallback_sources(self._service.core.identity.node, about, connected, turn)
+
+
+def fallback_sources(own: str, about: bytes, connected: Iterable[str], turn: int = 0) -> list[str]:
+    """The nodes to ask for announced records if the author of the notice is not connected.
+
+    The choice depends on the asking node and on the records. If all nodes asked the same few nodes, these few could
+    withhold a record from everybody. Equal arguments give equal nodes.
+
+    Args:
+        own: the node that asks.
+        about: the records or the slot that it asks for.
+        turn: the number of earlier rounds without success. Each round asks the next nodes in the order, and continues
+            with the first nodes after the last.
+    """
+    ranked = sorted(connected, key=lambda name: sha256(encode([own, about, name])))
+    begin = turn * OTHERS_MAX
+    return (ranked[begin:] + ranked[:begin])[:OTHERS_MAX]
+
+
+class UnpublishedNews:
+    """The news that this node has not published in a notice yet."""
+
+    def __init__(self, coalition: bytes) -> None:
+        self._coalition = coalition
+        self._records: dict[bytes, None] = {}
+        self._heads: dict[tuple[str, str], SlotHead] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._records or self._heads)
+
+    def add(self, news: News) -> None:
+        """Add news. Only the newest head of each slot is kept."""
+        self._records.update(dict.fromkeys(news.records))
+        for head in news.heads:
+            self._heads.pop((head.asset, head.partition), None)
+            self._heads[head.asset, head.partition] = head
+        for pending in (self._records, self._heads):
+            while len(pending) > PENDING_MAX:
+                del pending[next(iter(pending))]  # type: ignore[arg-type]
+
+    def take(self) -> bytes:
+        """The next notice, with the news that has waited longest, up to the size of a notice."""
+        records = tuple(self._records)[:NOTICE_RECORDS_MAX]
+        heads = tuple(self._heads.values())[:NOTICE_HEADS_MAX]
+        for record in records:
+            del self._records[record]
+        while len(data := encode_notice(Notice(self._coalition, records, heads))) > NOTICE_BYTES_MAX:
+            heads = heads[: len(heads) // 2]
+        for head in heads:
+            del self._heads[head.asset, head.partition]
+        return data
+
+
+@dataclass(frozen=True, slots=True)
+class PendingPulls:
+    """The records and heads to pull: records by id, heads by asset and partition."""
+
+    records: tuple[bytes, ...] = ()
+    heads: tuple[tuple[str, str], ...] = ()
+
+
+def lacking(core: CoalitionCore, member: str, payload: bytes) -> PendingPulls:
+    """The records and heads in a member's notice that this node lacks and can use.
+
+    A head is useful if this node knows an older head of the slot, or no head of the asset at all.
+
+    Raises:
+        DecodeError: the payload is not a notice.
+    """
+    notice = decode_notice(payload)
+    if notice.coalition != core.coalition or member not in core.holdings.epoch.members:
+        return PendingPulls()
+    records = tuple(r for r in notice.records if core.holdings.peek(r) is None)
+    return PendingPulls(records, tuple(_heads_wanted(core, member, notice.heads)))
+
+
+def _heads_wanted(core: CoalitionCore, member: str, heads: Iterable[SlotHead]) -> Iterable[tuple[str, str]]:
+    for head in heads:
+        if core.holdings.epoch.writer_of(head.asset) != member:
+            continue
+        known = core.store.heads(head.asset, head.partition, coalition=core.coalition)
+        older = bool(known) and known[0].generation < head.generation
+        if older or not core.store.heads(head.asset, coalition=core.coalition, limit=1):
+            yield head.asset, head.partition

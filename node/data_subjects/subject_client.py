@@ -1,0 +1,69 @@
+"""Sends a version's index of subjects to the node, lists indexed versions, and fetches a permit's keys and lists.
+
+These requests work with any client of a node.
+"""
+# ruff: noqa: SLF001  # a subclass would lose the patience of the client that a step has
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import urllib.parse
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from comity.node.client.node_client import NodeClient, _decoded
+from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, ValuesForm
+from comity.node.client.subject_index_schemas import (
+    IndexedPage,
+    IndexedVersion,
+    IndexKeyAnswer,
+    IndexKeyForm,
+    IndexPartAnswer,
+    IndexPartForm,
+)
+from comity.node.data_subjects.subject_index import Subjects, index_of
+
+PART_BYTES: Final = 2 * 1_048_576
+"""Bytes of an index in one request. In base64 they are less than the node takes."""
+
+
+def send_index(
+    client: NodeClient, start: str, partition: str, subjects: Subjects, *, salted: bool = False
+) -> str:
+    """Make the index of a version, and have the node keep it. Returns its digest.
+
+    Raises:
+        NodeError: the node does not keep it.
+    """
+    answer = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
+    index = index_of(subjects, answer.salt, bytes.fromhex(answer.key), secrets.token_hex(16) * salted)
+    digest = hashlib.sha256(index).hexdigest()
+    for offset in range(0, len(index), PART_BYTES):
+        part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
+        client._post("/v1/subject-indexes", part, IndexPartAnswer)
+    return digest
+
+
+def permit_values(client: NodeClient, intent: str) -> PermitValues:
+    """The keys and lists that the obligations of a permit name.
+
+    Raises:
+        NodeError: the node lacks one.
+    """
+    form = msgspec.json.encode(ValuesForm(intent))
+    return _decoded(client._exchange("POST", "/v1/values", form, bytes_max=VALUES_BYTES_MAX), PermitValues)
+
+
+def indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:
+    """The versions of this organization that have an index of subjects, of one asset or of all."""
+    after = 0
+    while True:
+        query = urllib.parse.urlencode({"asset": asset, "after": after}, errors="replace")
+        page = client._get(f"/v1/indexed-versions?{query}", IndexedPage)
+        yield from page["versions"]
+        if not (after := page["next"]):
+            return

@@ -1,0 +1,139 @@
+"""Builds and searches the index of the people in a version, and decides which spellings of an id are equal.
+
+The index has the people about whom the version holds decisions.
+An index is one line of JSON, followed by the keyed hash of each subject in ascending order. The bridge makes it, and
+the node keeps it (`comity.node.node_dir.subject_indexes`).
+
+Spec: docs/spec/execution.md section 12.1.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hmac
+import mmap
+import re
+import unicodedata
+from collections.abc import Collection
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Final
+from uuid import UUID
+
+import msgspec
+
+from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX
+
+HASH_BYTES: Final = 32
+SUBJECTS_MAX: Final = 10_000_000
+"""Subjects of one version. The step has all of them in memory."""
+HEADING_BYTES_MAX: Final = 4_096
+"""The first line of an index, with the longest name of a column."""
+INDEX_BYTES_MAX: Final = HEADING_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
+_EXACT: Final = 2**53
+"""From this value on, a float no longer tells one whole number from the next."""
+_WHOLE: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
+"""The ways in which a CSV file writes a whole number of a column of floats."""
+_GROUPED: Final = re.compile(r"[+-]?[1-9][0-9]{0,2}([,'\u2019_ ])[0-9]{3}(\1[0-9]{3})*(\.0*|,00?)?")
+_NUMBER: Final = re.compile(
+    r"[+-]?(0|[1-9][0-9]{0,40})(\.[0-9]{0,40}(e[+-]?[0-9]{1,2})?|e[+-][0-9]{1,2}|,00?)?"
+)
+"""A number without leading zeros. `12e3` is left out, because it is more often a code."""
+_UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
+_UUID_DIGITS: Final = 32
+SPELLING: Final = bytes(HASH_BYTES - LISTED_BYTES)
+"""The end of an entry that is not the hash of a subject, but that of its plain spelling."""
+
+
+@dataclass(frozen=True, slots=True)
+class Subjects:
+    """The distinct subjects of one version, as canonical texts, and the column that names them."""
+
+    column: str
+    texts: Collection[str]
+
+
+class Heading(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The first line of an index. `salt` and `check` are in hex."""
+
+    column: str
+    salt: str
+    check: str
+    pseudonyms: bool = False
+    spellings: bool = False
+    nonce: str = ""
+    """Random in the index of a salted version. Otherwise two versions of a list could have the same digest."""
+
+
+def subject_text(value: object) -> str | None:
+    """The canonical text of a subject: 4711, "4711" and 4711.0 have the same.
+
+    The text is empty for a missing value. It is None for a value that cannot name anybody, such as a fraction.
+    """
+    if isinstance(value, str):
+        text = unicodedata.normalize("NFC", value.strip())
+        return (subject_text(Decimal(text)) or text) if _WHOLE.fullmatch(text) else text
+    if isinstance(value, (int, UUID)):
+        return None if isinstance(value, bool) else str(value)
+    if isinstance(value, (float, Decimal)):
+        number = Decimal(value)
+        if number.is_nan():
+            return ""
+        is_exact = number.is_finite() and (isinstance(value, Decimal) or abs(value) < _EXACT)
+        return str(int(number)) if is_exact and number == int(number) else None
+    return "" if value is None else None
+
+
+def plain_spelling(text: str) -> str:
+    """The form that the spellings of one id have in common, from its canonical text.
+
+    It is for leaving people out, so in doubt two texts count as one. Leading zeros do count.
+    """
+    if text.isascii() and text.isalnum() and len(text) != _UUID_DIGITS:
+        return text.lower()
+    if not text.isascii():
+        # Through capitals, because the Turkish letter without a dot has no other way to `i`.
+        text = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", text).upper().casefold())
+        seen = (char for char in text if unicodedata.category(char) != "Cf")
+        text = "".join(str(unicodedata.decimal(char, char)) for char in seen)
+        text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
+    text = " ".join(text.lower().split())
+    if grouped := _GROUPED.fullmatch(text):
+        text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
+    if not text.isalnum() and _NUMBER.fullmatch(text):
+        text = subject_text(Decimal(text.replace(",", "."))) or text
+    return str(UUID(uuid[1])) if (uuid := _UUID.fullmatch(text)) else text
+
+
+def keyed(key: bytes, text: str) -> bytes:
+    """The hash of a subject under the key of one version. That of the empty text identifies the key."""
+    return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
+
+
+def index_of(subjects: Subjects, salt: str, key: bytes, nonce: str = "") -> bytes:
+    """The index of a version, under the key that the node has derived from `salt`."""
+    pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
+    # A longer index cannot be a list.
+    spellings = len(subjects.texts) <= LISTED_MAX
+    others = set(map(plain_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
+    entries = [keyed(key, text) for text in subjects.texts]
+    entries += (keyed(key, text)[:LISTED_BYTES] + SPELLING for text in others)
+    heading = msgspec.json.encode(
+        Heading(subjects.column, salt, keyed(key, "").hex(), pseudonyms, spellings, nonce)
+    )
+    return heading + b"\n" + b"".join(sorted(entries))
+
+
+def heading_of(begins: bytes) -> Heading | None:
+    """The heading in the first bytes of an index; None if they have none."""
+    try:
+        return msgspec.json.decode(begins.partition(b"\n")[0], type=Heading)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
+    """Whether an index has a subject, by a binary search."""
+    places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), keyed(key, text)
+    first = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
+    return any(index[at : at + HASH_BYTES] == wanted for at in places[first : first + 1])

@@ -1,0 +1,90 @@
+"""Selects and orders the causes of an outcome for people and programs: those that refuse, defer, then restrict."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from comity.node.client.json_values import plain_term
+from comity.node.client.problems import first_of
+from comity.node.client.responses import VoteCause
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.messages.catalog import page_for
+from comity.node.messages.coded_reasons import cause_form
+from comity.node.messages.escaping import visible_word
+from comity.protocol.bodies.outcome import Cause, Mode
+from comity.protocol.serialization.name_escaping import column_as_written
+
+_MODES: Final[Mapping[str, Mode]] = {"refuses": Mode.REFUSE, "defers": Mode.DEFER}
+"""By the effect of one of Comity's own causes: the mode that it leads to."""
+_STOPPED: Final[Mapping[str, Mode]] = {"refuse": Mode.REFUSE, "defer": Mode.DEFER}
+"""By an outcome that does not let the step run: the mildest mode of a cause that leads to it."""
+
+
+def causes_shown(
+    core: CoalitionCore, causes: Iterable[Cause], outcome: str = "", epoch: bytes = b""
+) -> list[TermForm]:
+    """The causes with their sentences: first those that refuse, then those that defer, then those that restrict.
+
+    Args:
+        outcome: leaves out causes that did not lead to this outcome. For example, a rule that restricts is no reason
+            for a refusal, unless it leaves no column.
+        epoch: that of the vote. Its rules may have had other sentences than those in force.
+    """
+    ranked = causes_by_mode(core, causes)
+    mildest = _STOPPED.get(outcome, Mode.EXECUTE)
+    is_empty = any(cause.code == "extent_empty" for _, cause in ranked)
+
+    def leads(mode: Mode, cause: Cause) -> bool:
+        return (
+            mode is Mode.EXECUTE or mode.rank <= mildest.rank or (is_empty and "columns" in cause.parameters)
+        )
+
+    sentences = core.holdings.sentences_at(epoch) if epoch else core.sentences()
+    shown = [cause for mode, cause in ranked if leads(mode, cause)] or [cause for _, cause in ranked]
+    forms = (cause_form(cause, sentences) for cause in shown)
+    return [_explain_empty_output(form, shown) if form.code == "extent_empty" else form for form in forms]
+
+
+def _explain_empty_output(form: TermForm, causes: Sequence[Cause]) -> TermForm:
+    """Add the withheld columns and a remedy. The cause's own sentence is frozen, because reports contain it."""
+    names = {name for cause in causes for name in str(cause.parameters.get("columns", "")).split(",") if name}
+    if not names:
+        return form
+    columns = first_of([visible_word(column_as_written(name)) for name in sorted(names)])
+    message = f"{form.message}. The withheld columns include {columns}"
+    if any(cause.code == "personal_kept" or "column_classes" in cause.parameters for cause in causes):
+        message += (
+            ". If SQL in this step or upstream extracts these columns from a whole-row struct or JSON"
+            " value, each one inherits the classes of the entire row. Select the columns by name instead,"
+            " and deduplicate with row_number()"
+        )
+    return replace(form, message=message)
+
+
+def with_modes(core: CoalitionCore, causes: Iterable[TermForm]) -> list[VoteCause]:
+    """Causes for programs, each with the outcome that its rule asks for."""
+    modes = rule_modes(core)
+    return [{**plain_term(cause), "mode": str(modes.get((cause.rule, cause.code), ""))} for cause in causes]
+
+
+def causes_by_mode(core: CoalitionCore, causes: Iterable[Cause]) -> list[tuple[Mode, Cause]]:
+    """Each cause with the mode that it leads to, the strictest first.
+
+    The mode is *execute* if a cause only explains, or if its rule is not in force any more.
+    """
+    modes = rule_modes(core)
+
+    def mode_of(cause: Cause) -> Mode:
+        page = page_for(cause.code, "cause")
+        return modes.get((cause.rule, cause.code), _MODES.get(page.effect if page else "", Mode.EXECUTE))
+
+    return sorted(((mode_of(cause), cause) for cause in causes), key=lambda pair: pair[0].rank)
+
+
+def rule_modes(core: CoalitionCore) -> dict[tuple[str, str], Mode]:
+    """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
+    rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
+    return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

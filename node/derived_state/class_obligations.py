@@ -1,0 +1,19 @@
+"""Adds to a permit's obligations the keys by which a table's columns are matched to a class.
+
+Spec: docs/spec/policy.md section 6.6.
+"""
+
+from __future__ import annotations
+
+from comity.attestation.evaluation.claims import PermittedClass
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.value_obligations import with_class_keys
+
+
+def keyed_obligations(permitted: PermittedClass) -> list[Obligation]:
+    """Only an output without declared columns gets keys. The state of declared columns lacks the withheld columns."""
+    classed = () if permitted.group.columns else permitted.claim.state.column_classes
+    return [
+        with_class_keys(obligation, classed, permitted.group.asset)
+        for obligation in permitted.claim.obligations
+    ]

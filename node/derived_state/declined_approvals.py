@@ -1,0 +1,112 @@
+"""Lists the people who were asked for an approval and declined, with their reasons. The requester sees the list.
+
+It decides nothing: no vote reads it, and no ask names it. Everybody who is entitled may still approve, even the person
+who declined. A person is only shown if their approval would help now. Functions of the core.
+
+Spec: docs/spec/decision.md section 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
+from typing import Final
+
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.node.client.json_values import plain_term
+from comity.node.client.responses import DeclinedApproval, KnownOfIntent, Term
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.approvers import author_of, classes_held, statements_by_person, why_not_counted
+from comity.node.derived_state.cause_display import with_modes
+from comity.node.derived_state.code_reviews import detailed_needs
+from comity.node.derived_state.intent_status import is_open, partner_view
+from comity.node.messages.escaping import named
+from comity.protocol.bodies.execution import Intent, Observation
+from comity.protocol.serialization.verified import VerifiedRecord
+
+AHEAD_S: Final = 300
+"""How far a person's clock may be ahead of this node's."""
+SHOWN_MAX: Final = 16
+"""People who are shown as having declined one intent, the newest first: more than are asked for one."""
+
+
+def declined(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]
+) -> list[DeclinedApproval]:
+    """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
+
+    The newest statement of each person counts. A later approval replaces a decline, even if that approval has expired
+    or was taken back.
+
+    Args:
+        wanted: the authority classes whose approval the intent waits for.
+    """
+    if not wanted or not is_open(core, intent):
+        return []
+    declines = (_declines_since_approval(core, words, intent) for words in statements_by_person(core, intent))
+    rows = [_row(core, records) for records in declines if records]
+    entitled = [row for row in rows if wanted & classes_held(core, row["classes"])]
+    return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
+
+
+def _declines_since_approval(
+    core: CoalitionCore, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
+) -> list[VerifiedRecord[Observation]]:
+    """The records by which a person has declined since their last approval, the newest first.
+
+    Empty if the person's approval would not count. Records dated more than `AHEAD_S` ahead are skipped, because they
+    would hide what the person says later.
+    """
+    declines: list[VerifiedRecord[Observation]] = []
+    latest = core.clock.now() + AHEAD_S
+    for word in words:
+        if word.header.at > latest:
+            continue
+        why_not = why_not_counted(core, word, intent)
+        if word.body.claim == "approval" and why_not in ("", "expired", "withdrawn"):
+            break
+        if word.body.claim == DECLINED and not why_not:
+            declines.append(word)
+    return declines
+
+
+def _row(core: CoalitionCore, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
+    """One person's decline, by the newest of its records. To take it back, all of them are taken back."""
+    record = records[0]
+    return {
+        "record": record.id.hex(),
+        "records": sorted(decline.id.hex() for decline in records),
+        **author_of(core, record),
+        "reason": str(record.body.parameters.get("reason", "")),
+    }
+
+
+def declined_causes(rows: Iterable[DeclinedApproval]) -> list[TermForm]:
+    """The rows of `declined` as causes, each with a sentence for people."""
+    return list(map(_cause, rows))
+
+
+def _cause(row: DeclinedApproval) -> TermForm:
+    subject, classes, member, reason = row["by"], ", ".join(row["classes"]), row["member"], row["reason"]
+    # The author may have written anything as the reason. The quotes show where it ends.
+    why = named(reason) if reason else "no reason was given"
+    return TermForm(
+        "approval_declined",
+        {"subject": subject, "class": classes, "member": member, "reason": reason},
+        message=f"declined by {subject} ({classes} at {member}): {why}",
+    )
+
+
+def partner_intent_view(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
+    """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
+    known = partner_view(core, intent)
+    rows = declined(core, intent, classes_wanted(known["needs"]))
+    causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
+    needs = detailed_needs(core, intent, (TermForm(**need) for need in known["needs"]))
+    return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
+
+
+def classes_wanted(needs: Iterable[Term]) -> frozenset[str]:
+    """The authority classes whose approval is missing, taken from the needs that views show."""
+    return frozenset(str(need["parameters"].get("class")) for need in needs if need["code"] == "approval")

@@ -1,0 +1,34 @@
+"""Tells whether a policy entry defines an export, or only makes assets `internal` by default."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.attestation.policy.releases import class_within
+from comity.node.client.export_schemas import OUTGOING
+from comity.protocol.bodies.governance import AssetRule
+from comity.protocol.serialization.name_escaping import AssetName
+
+EXCEPTION: Final = "internal/exception"
+"""The data class of assets that are deliberately exempt from an export pattern."""
+RETIRED: Final = "internal/retired"
+"""The data class of a deleted or renamed asset."""
+
+
+def is_retired(entry: AssetRule) -> bool:
+    """Return whether an entry retires its assets. Its empty allowlist stops them if they run again."""
+    export = entry.export
+    return entry.data_class == RETIRED and export is not None and not (export.columns or export.any_column)
+
+
+def is_export_entry(entry: AssetRule) -> bool:
+    return entry.export is not None or class_within(entry.data_class, OUTGOING)
+
+
+def has_wildcard(pattern: str) -> bool:
+    """Return whether a pattern has a wildcard in its path, as opposed to its member."""
+    return "*" in AssetName.of_id(pattern).path
+
+
+def is_internal_wildcard(entry: AssetRule) -> bool:
+    return entry.export is None and has_wildcard(entry.pattern) and class_within(entry.data_class, "internal")

@@ -1,0 +1,118 @@
+"""Says who can sign a launch ticket for a held run that nobody launched with their own key, and why others cannot.
+
+A click in an orchestrator proves nothing about the person. Policy may want to know the person, and then defers the step
+until there is a launch ticket. Somebody signs that ticket for the held run, and the run goes on under their credential.
+Functions of the core.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable
+from typing import Any, Final, TypeAlias
+
+from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.findings import Finding
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.responses import Term
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.derived_state.approvers import credentials_for
+from comity.node.derived_state.assets import governs
+from comity.node.derived_state.automation_credentials import realm_under
+from comity.node.derived_state.held_run_lookup import HeldRun, held_runs
+from comity.node.derived_state.revocations import state_of
+from comity.node.messages.reason_text import cause_sentence
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.decision_inputs.launch_tickets import ticket_named, tickets_in
+from comity.protocol.serialization.verified import VerifiedRecord
+
+Json: TypeAlias = Any
+
+NEED: Final = "launch_ticket"
+ASSETS_MAX: Final = 256
+"""Assets that a ticket can name (docs/spec/execution.md)."""
+
+
+def signable(core: CoalitionCore, intent: VerifiedRecord[Intent], needs: Iterable[Term], public: str) -> Json:
+    """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
+
+    None if no run waits for that. Each credential has `why`, which is empty if its holder can sign.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    if intent.member != core.identity.member or all(need["code"] != NEED for need in needs):
+        return None
+    wanted = together(core, intent.id)[0][1].hex()
+    waiting = [run for run in held_runs(core) if any(step.intent == wanted for step in run.steps)]
+    # Of equal runs, the one that the intent belongs to comes first.
+    waiting.sort(key=lambda run: (run.origin != intent.body.run.run, run.since, run.run))
+    held = next((run for run in waiting if run.makes and not is_signed(core, run)), None)
+    if held is None or len(held.makes) > ASSETS_MAX:
+        return None
+    credentials = credentials_for(core, public) if public else []
+    return {
+        "run": held.origin,
+        "job": held.job,
+        "assets": _ticket_assets(core, held),
+        "purpose": "" if held.purposes else intent.body.purpose,
+        "signers": [
+            {
+                "credential": credential.id.hex(),
+                "member": credential.member,
+                "subject": credential.body.subject,
+                "why": why_refused(core, held, credential),
+            }
+            for credential in credentials
+            if credential.member == intent.member
+        ],
+    }
+
+
+def _ticket_assets(core: CoalitionCore, held: HeldRun) -> list[str]:
+    """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
+    if core.is_alone or not core.coalitions.are_several:
+        return held.makes
+    asked = {group.asset for intent in _intents(core, held) for group in intent.body.classes}
+    return [asset for asset in held.makes if asset in asked or governs(core, asset)]
+
+
+def why_refused(core: CoalitionCore, held: HeldRun, credential: VerifiedRecord[Credential]) -> str:
+    """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
+    governance = core.holdings.governance()
+    if governance is None:
+        return "this node has not received the coalition's policies yet"
+    links = chain_of(credential.id, core.holdings)
+    if any(state_of(core, link) for link in links):
+        return "the credential, or one that it was delegated from, was revoked"
+    relied = {link.id: link for link in links}
+    chain = read_chain(credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now())
+    if not isinstance(chain, Chain):
+        return _sentence(chain)
+    realm = realm_under(credential.body)
+    for intent in _intents(core, held):
+        for group in intent.body.classes:
+            problem = bound_problem(chain, "materialize", group.asset, realm, intent.body.purpose)
+            if problem is not None:
+                return _sentence(problem)
+    return ""
+
+
+def is_signed(core: CoalitionCore, held: HeldRun) -> bool:
+    """Whether somebody has signed a ticket for a run, or it was asked for with one."""
+    tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
+    return any(ticket.header.coalition == core.coalition for ticket in tickets) or any(
+        ticket_named(intent) is not None for intent in _intents(core, held)
+    )
+
+
+def _intents(core: CoalitionCore, held: HeldRun) -> list[VerifiedRecord[Intent]]:
+    """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
+    steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
+    return core.holdings.get_all((intent for asked in steps for _, intent in asked), Intent)
+
+
+def _sentence(finding: Finding) -> str:
+    return cause_sentence(finding.cause.code, finding.cause.parameters) or finding.cause.code

@@ -1,0 +1,39 @@
+"""Cuts a long list so that each member gets an equal share, and no member can hide the records of another.
+
+The time of a record is what its author says, and may lie years ahead.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from operator import itemgetter
+from typing import TypeVar
+
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord
+
+T = TypeVar("T")
+Dated = TypeVar("Dated", bound=SignedRecord | AnyRecord)
+
+
+def fair_share(candidates: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
+    """At most `most` things, taken from each member in turn: the first of each, then the second of each."""
+    taken = Counter[str]()
+    turns: list[tuple[int, T]] = []
+    for candidate in candidates:
+        member = member_of(candidate)
+        taken[member] += 1
+        turns.append((taken[member], candidate))
+    turns.sort(key=itemgetter(0))
+    return [candidate for _, candidate in turns[:most]]
+
+
+def newest_of_each(records: Iterable[Dated], most: int) -> list[Dated]:
+    """The newest records of every member in fair shares, at most `most` of them, the newest of all first."""
+    chosen = fair_share(sorted(records, key=age_of, reverse=True), lambda record: record.header.member, most)
+    return sorted(chosen, key=age_of, reverse=True)
+
+
+def age_of(record: SignedRecord | AnyRecord) -> tuple[int, bytes]:
+    return record.header.at, record.id

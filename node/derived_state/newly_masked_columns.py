@@ -1,0 +1,39 @@
+"""Finds the columns of an existing version that a newer line of `policy.toml` masks, pseudonymizes or generalizes.
+
+Such a line takes from its column the class for which rules drop it. So no class guards the real values in an earlier
+version, and the node lets no step read that version.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.stricter_policies import stricter_since
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord
+
+_OF_LINE: Final = re.compile(r":\d+ (?:masks|pseudonymizes|generalizes) ")
+"""In the sentence of a rule from `node/coalition/entry_settings.py`. A policy has no other mark of its lines."""
+
+
+def columns_replaced(
+    holdings: Holdings, governance: Governance, version: VerifiedRecord[Actuation]
+) -> tuple[str, ...]:
+    """The columns of a version that lack a replacement of today's rules, if a policy of its asset has such lines."""
+    policies = (bundle.policy for bundle in governance.bundles if bundle.rule_for(version.body.asset))
+    if not any(_OF_LINE.search(sentence) for policy in policies for sentence in policy.sentences.values()):
+        return ()
+    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
+    # No step reads a version whose lineage is incomplete.
+    if permit is None or intent is None:
+        return ()
+    if permit.body.epoch not in holdings.epochs:
+        return ()
+    lacking = stricter_since(holdings, governance, version, intent, permit).obligations
+    names = {term.parameters.get("column") for term in lacking if term.code in REPLACEMENTS}
+    return tuple(name for name in version.body.content.columns if column_as_written(name).casefold() in names)

@@ -1,0 +1,155 @@
+"""Finds the owners whose consent is needed before data from a `comity share --to` is passed on to another member.
+
+Spec: docs/spec/sharing.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple, TypeAlias
+
+from comity.attestation.state_machines.releases import find_consenting_owners
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import crossed_into, lost_origin
+from comity.node.derived_state.results import VersionRecord
+from comity.node.derived_state.versions import with_twins
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.decision_inputs.vouchers import stands_for
+from comity.protocol.serialization.identifiers import member_of
+
+ANY_ASSET: Final = ""
+CACHED_VERSIONS_MAX: Final = 200_000
+"""The most versions whose sources a coalition keeps in memory. Beyond that, they are traced again."""
+
+_HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
+_Sources: TypeAlias = frozenset[tuple[str, str]]
+"""Partners' assets in a version's lineage, as (writer, asset). `ANY_ASSET` marks lineage that cannot be traced."""
+
+
+class Exclusion(NamedTuple):
+    """An owner's asset that is not shared with some member. It is `ANY_ASSET` if the owner's lists are unknown."""
+
+    core: CoalitionCore
+    owner: str
+    asset: str
+
+
+def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) -> list[Exclusion]:
+    """Return one exclusion for each owner that still has to consent before `receiver` may get a version."""
+    exclusions = [entry for entry in _list_exclusions(core, receiver) if entry.owner != receiver]
+    if not exclusions:
+        return []
+    sources = _trace_sources((core, version))
+    writers = {writer for writer, _ in sources}
+    applicable = {
+        entry.owner: entry
+        for entry in exclusions
+        if (entry.owner, entry.asset) in sources
+        or (entry.owner, ANY_ASSET) in sources
+        or (entry.asset == ANY_ASSET and entry.owner in writers)
+    }
+    if not applicable:
+        return []
+    for coalition in core.coalitions.present():
+        for owner in find_consenting_owners(coalition.holdings, version, receiver, core.clock.now()):
+            applicable.pop(owner, None)
+    return [applicable[owner] for owner in sorted(applicable)]
+
+
+def _list_exclusions(core: CoalitionCore, receiver: str) -> Iterator[Exclusion]:
+    """List the restricted shares that omit `receiver`, including those in coalitions that this node has left."""
+    restricted = [
+        (coalition, member_of(node), terms)
+        for coalition in core.coalitions
+        for node, listing in coalition.partner_shares.by_node.items()
+        for terms in listing.terms
+        if terms.is_restricted
+    ]
+    allowed = {terms.asset for _, _, terms in restricted if receiver in terms.recipients}
+    for coalition, owner, terms in restricted:
+        if terms.asset not in allowed:
+            yield Exclusion(coalition, owner, terms.asset)
+    for coalition in core.coalitions.present():
+        for owner in _find_unknown_owners(coalition):
+            yield Exclusion(coalition, owner, ANY_ASSET)
+
+
+def _find_unknown_owners(core: CoalitionCore) -> set[str]:
+    """Return the partners whose lists were lost in a restore or a damaged file, and have not arrived again."""
+    stored, restores = core.partner_shares, len(core.restored.read())
+    if not restores and not stored.was_damaged:
+        return set()
+    current = {member_of(node) for node, listing in stored.by_node.items() if listing.restores == restores}
+    return core.holdings.epoch.members.keys() - current - {core.identity.member}
+
+
+def _trace_sources(newest: _HeldVersion) -> _Sources:
+    """Collect the partners' assets that a version is derived from, visiting each ancestor once."""
+    cache = newest[0].traced_sources
+    if len(cache) > CACHED_VERSIONS_MAX:
+        cache.clear()
+    traced: dict[bytes, _Sources] = {}
+    expanded: dict[bytes, tuple[list[_HeldVersion], _Sources]] = {}
+    pending = [newest]
+    while pending:
+        core, version = held = pending.pop()
+        if version.id in cache:
+            traced[version.id] = cache[version.id]
+        if version.id in traced:
+            continue
+        if version.id not in expanded:
+            expanded[version.id] = _find_parents(core, version)
+            pending += [held, *expanded[version.id][0]]
+            continue
+        parents, untraceable = expanded.pop(version.id)
+        inherited = untraceable.union(*(traced[parent.id] for _, parent in parents))
+        sources = traced[version.id] = _derive_sources(core, version, inherited)
+        # Missing records may still arrive, so only complete results are cached.
+        if all(asset != ANY_ASSET for _, asset in sources):
+            cache[version.id] = sources
+    return traced[newest[1].id]
+
+
+def _find_parents(core: CoalitionCore, version: VersionRecord) -> tuple[list[_HeldVersion], _Sources]:
+    """Return the versions whose data a version may contain, and placeholders for those whose records are missing."""
+    body = version.body
+    ids = set(body.inputs)
+    if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS):
+        ids.add(body.previous)
+    parents = [(core, parent) for parent in core.holdings.get_all(sorted(ids), Actuation)]
+    untraceable = set(_get_owners(version) if len(parents) < len(ids) else ())
+    crossed = [core.coalitions.versions_in(slot) for _, slot in crossed_into(core, version)]
+    parents += [records[0] for records in crossed if records]
+    if not all(crossed) or lost_origin(core, version) is not None:
+        untraceable.update(_expand_owners(core, version))
+    return parents, frozenset((owner, ANY_ASSET) for owner in untraceable)
+
+
+def _get_owners(version: VersionRecord) -> tuple[str, ...]:
+    return version.header.governance.owners if version.header.governance is not None else ()
+
+
+def _expand_owners(core: CoalitionCore, version: VersionRecord) -> Iterator[str]:
+    """List a version's owners. An owner that represents another coalition is replaced by that coalition's members."""
+    for owner in _get_owners(version):
+        yield owner
+        for other in core.coalitions.beside(core):
+            if stands_for(owner, other.coalition):
+                yield from other.holdings.epoch.members
+
+
+def _derive_sources(core: CoalitionCore, version: VersionRecord, inherited: _Sources) -> _Sources:
+    """Drop the sources of owners that waived their consent right, and add the version's asset if it is a partner's.
+
+    The writer's upstream assets are dropped as well, because the writer chose this version's recipients itself.
+    """
+    exempt = {version.member}
+    for coalition, twin in with_twins(core, version) if inherited else ():
+        inputs = coalition.holdings.get_all(twin.body.inputs, Actuation)
+        owners_before = {owner for parent in inputs for owner in _get_owners(parent)}
+        exempt |= owners_before.difference(_get_owners(twin))
+    sources = {(writer, asset) for writer, asset in inherited if writer not in exempt}
+    if version.member != core.identity.member:
+        sources.add((version.member, version.body.asset))
+    return frozenset(sources)

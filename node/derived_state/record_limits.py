@@ -1,0 +1,89 @@
+"""Refuses a step with too many assets, columns or inputs for the coalition's edition, and words a policy's excess."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client.problems import Refused
+from comity.node.messages.escaping import word
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.decision_inputs.editions import BOUNDS, Edition, Excess, excess
+from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
+from comity.protocol.serialization.encoding import encode
+
+_EXCESS_SENTENCES: Final = {
+    "classes": "it materializes {count} assets at once, but the coalition's limit is {most}",
+    "classes_of_all": (
+        "it defines classes directly under [column_classes], which the coalition does not support yet"
+    ),
+    "closed": "it uses `closed`, but the coalition does not support closed exports yet",
+    "keep": "it uses `keep` or `closed`, but the coalition does not support closed exports yet",
+    "column_chars": "a column name has {count:,} characters, but the coalition's limit is {most:,}",
+    "column_classes": "an entry has {count} names in column_classes, but the coalition's limit is {most}",
+    "columns": "a table has {count} columns, but the coalition's limit is {most}",
+    "crossings": (
+        "an asset is derived from {count} assets in other coalitions, but the coalition's limit is {most}"
+    ),
+    "cutoffs": "a measure uses `edges`, but the coalition does not support conditions on measures yet",
+    "each_version": "a release uses each_version, which the coalition does not support yet",
+    "recognises": "it recognizes another coalition, but this coalition does not support vouchers yet",
+    "sealed": "it seals data, but the coalition does not support sealing yet",
+    "tables": "it defines tables for pooled queries, which the coalition does not support yet",
+    "inputs": (
+        "an asset is derived from {count} input versions (counting each partition), but the coalition's"
+        " limit is {most}"
+    ),
+}
+_ROOM: Final = 16_384
+"""Bytes that a record needs beside its lists: for ids, names and a signature."""
+
+
+def require_bounds(intent: Intent, edition: Edition) -> None:
+    """Check that the members can read an intent and what is made under it.
+
+    Raises:
+        Refused: `intent_unwritable`. The message says what there is too much of, and the hint what to do.
+    """
+    too_much = excess(intent, edition)
+    if too_much is not None:
+        raise Refused(
+            "intent_unwritable", f"The step is too large: {in_words(too_much)}.", 422, _hint(intent, edition)
+        )
+    longest = max(sum(len(name.encode()) + 3 for name in group.columns) for group in intent.classes)
+    read = 34 * len(intent.inputs())
+    for size, most, what in (
+        (len(encode(intent)), BODY_BYTES_MAX, "its assets, partitions, columns, and inputs"),
+        (longest + read, ACTUATION_BYTES_MAX, "the columns and inputs of one asset"),
+    ):
+        if size > most - _ROOM:
+            text = (
+                f"The step is too large: {what} need {size:,} bytes in a record, but the limit is"
+                f" {most - _ROOM:,}."
+            )
+            raise Refused("intent_unwritable", text, 422, _hint(intent, edition))
+
+
+def in_words(excess: Excess) -> str:
+    """Say which limit an intent or a policy exceeds."""
+    return _EXCESS_SENTENCES[excess.what].format(count=excess.count, most=excess.most)
+
+
+def _hint(intent: Intent, edition: Edition) -> str:
+    if edition < max(BOUNDS) and excess(intent, max(BOUNDS)) is None:
+        return (
+            "Split the step into smaller steps, or raise the limits by running `comity coalition upgrade`"
+            " once all nodes run this version of Comity."
+        )
+    return "Split the step into smaller steps with fewer assets or partitions."
+
+
+def suggest_upgrade(coalition: str) -> str:
+    """Return `upgrade_hint` as a complete sentence."""
+    return f"Upgrade the coalition {upgrade_hint(coalition)}"
+
+
+def upgrade_hint(coalition: str) -> str:
+    return (
+        "once all of its nodes run this version of Comity: comity coalition upgrade --coalition"
+        f" {word(coalition)}"
+    )

@@ -1,0 +1,134 @@
+"""Finds the record that a person names: by an asset, by an id, or by the beginning of an id."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client.problems import Refused, first_of
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.store.rows import Head
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.name_escaping import AssetName, asset_and_partition
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_responses import NamedRecord
+ID_DIGITS_MIN: Final = 6
+"""The shortest beginning of an id, in digits."""
+IDS_LISTED_MAX: Final = 8
+"""The number of records with the same beginning that an answer names. Two are enough to ask for more digits."""
+_HEX: Final = frozenset("0123456789abcdef")
+LOOKED_THROUGH_MAX: Final = 500
+"""The number of versions to look through for names."""
+NEAR_FROM: Final = 0.75
+"""How alike two names have to be, from 0 to 1. Many begin with the same folder."""
+
+
+def is_whole_id(text: str) -> bool:
+    return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
+
+
+def named_by_id(core: CoalitionCore, name: str) -> NamedRecord | None:
+    """The record whose id begins with a text. None if the text cannot begin an id, or no record matches.
+
+    Raises:
+        Refused: `not_found`: several records match.
+    """
+    if not _is_id_prefix(name):
+        return None
+    matches = ids_from(core, name)
+    if len(matches) > 1:
+        kinds = ", ".join(sorted({record["kind"].replace("_", " ") for record in matches}))
+        what = f"More than one record ID starts with {name}. Matching record kinds: {kinds}."
+        raise Refused("not_found", what, 404, "Provide more digits of the ID.")
+    return matches[0] if matches else None
+
+
+def ids_from(core: CoalitionCore, beginning: str) -> list[NamedRecord]:
+    """The records whose id begins with these digits, a few at most.
+
+    Raises:
+        Refused: `form_invalid`: the text cannot be the beginning of an id.
+    """
+    digits = 2 * DIGEST_BYTES
+    if not _is_id_prefix(beginning):
+        raise Refused(
+            "form_invalid", f"An ID has {digits} hex digits. Provide at least the first {ID_DIGITS_MIN}.", 422
+        )
+    first, last = (bytes.fromhex(beginning.ljust(digits, filler)) for filler in "0f")
+    return [{"id": i.hex(), "kind": kind} for i, kind in core.store.ids(first, last, IDS_LISTED_MAX)]
+
+
+def slots_of(core: CoalitionCore, name: str) -> list[Head]:
+    """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
+    return standing_heads(core, asset_id(core, name), realm=usual_realm(core))
+
+
+def target_of(core: CoalitionCore, name: str, partition: str | None = None) -> bytes:
+    """The record that a text names: an asset's newest promoted actuation, or an id or its beginning.
+
+    Args:
+        name: an asset, perhaps with its partition, as in `orders@2026-12-01`, or an id.
+        partition: the partition of the asset; None if it has only one.
+
+    Raises:
+        Refused: `not_found`, or `partition_missing` if there are several partitions and none is named.
+    """
+    if partition is None:
+        name, partition = asset_and_partition(name)
+    slots = slots_of(core, name)
+    if not slots and partition is None and "/" not in name:
+        # Another member may hold a record that this node lacks.
+        if is_whole_id(name):
+            return bytes.fromhex(name)
+        if (record := named_by_id(core, name)) is not None:
+            return bytes.fromhex(record["id"])
+    asset = asset_id(core, name)
+    chosen = [slot for slot in slots if partition in (None, slot.partition)]
+    if len(chosen) == 1:
+        return chosen[0].actuation
+    if chosen:
+        what = f"{asset} has {len(slots)} partitions on this node: {partitions_listed(slots)}"
+        raise Refused("partition_missing", what, 409, "Choose one with --partition KEY.")
+    if slots:
+        what = f"This node has no record of partition {partition!r} of {asset}."
+        hint = f"Known partitions: {partitions_listed(slots)}"
+        if not any(slot.partition for slot in slots):
+            hint = "The asset is not partitioned, so omit the partition."
+        raise Refused("not_found", what, 404, hint)
+    raise Refused(
+        "not_found", f"This node has no materialization record for {asset}.", 404, _hint(core, name, asset)
+    )
+
+
+def partitions_listed(heads: Sequence[Head]) -> str:
+    """The partitions of some versions, for a message."""
+    return first_of([repr(head.partition) if head.partition else "unpartitioned data" for head in heads])
+
+
+def _is_id_prefix(text: str) -> bool:
+    return ID_DIGITS_MIN <= len(text) <= 2 * DIGEST_BYTES and _HEX.issuperset(text)
+
+
+def _hint(core: CoalitionCore, name: str, asset: str) -> str:
+    wanted = AssetName.of_id(asset)
+    heads = core.store.heads_below(wanted.member, core.coalition, limit=LOOKED_THROUGH_MAX)
+    paths = {AssetName.of_id(head.asset).path for head in heads}
+    if near := difflib.get_close_matches(wanted.path, sorted(paths), n=1, cutoff=NEAR_FROM):
+        return f"Did you mean {wanted.member}/{near[0]}?"
+    if core.holdings.epoch.writer_of(name) is None:
+        tried = "No record ID on this node starts with these digits. " if _is_id_prefix(name) else ""
+        return (
+            f"{tried}The asset was never materialized by a governed step, or it belongs to a partner. For a"
+            " partner's asset, include the member's domain, as in clinic-north.example/released."
+        )
+    if core.holdings.epoch.writer_of(asset) == core.identity.member:
+        return "The asset was never materialized by a governed step."
+    return (
+        "Only the nodes that wrote or read the asset have its records. Look it up on one of those nodes, or"
+        " run a step that reads it on this node."
+    )

@@ -1,0 +1,40 @@
+"""Reads the columns that a step last returned for an export. `intents/deciding/returned_column_tracking.py` notes them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.core.core import CoalitionCore
+from comity.node.store.state_rows import Returned
+
+SHAPE_ROWS_MIN: Final = 1_000
+"""A shape from fewer rows is measured again in each run. With so few rows that costs next to nothing."""
+
+
+def note_in(row: Returned) -> ReturnedColumns:
+    """The content of a row. A damaged note counts as an empty one, and the next run writes it again."""
+    try:
+        return msgspec.json.decode(row.note, type=ReturnedColumns)
+    except msgspec.DecodeError:
+        return ReturnedColumns(row.asset, [])
+
+
+def note_of(core: CoalitionCore, asset: str) -> ReturnedColumns | None:
+    """The notes of all coalitions are in the store of the first."""
+    row = core.coalitions.first.store.find(Returned, core.identity.member, asset)
+    return note_in(row) if row is not None else None
+
+
+def all_notes(core: CoalitionCore) -> dict[str, tuple[int, ReturnedColumns]]:
+    """By whole asset id: the time of the note, and the note."""
+    rows = core.coalitions.first.store.every(Returned, core.identity.member)
+    return {row.asset: (row.at, note_in(row)) for row in rows}
+
+
+def columns_with_shape(core: CoalitionCore, asset: str) -> list[str]:
+    """The columns whose shape a step need not measure again."""
+    note = note_of(core, asset)
+    return [shape.name for shape in note.shapes if shape.rows >= SHAPE_ROWS_MIN] if note is not None else []

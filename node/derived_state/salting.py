@@ -1,0 +1,86 @@
+"""Which outputs of a step get a salted digest, so that no member can confirm a guess at their content.
+
+Spec: docs/spec/sealing.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from comity.attestation.evaluation.claims import PermittedClass, permitted_classes
+from comity.attestation.policy.releases import checks_versions, class_within
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import ADOPTION
+from comity.node.derived_state.sealing import inputs_permitted, seals
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.pooling.records import ORCHESTRATOR
+from comity.protocol.serialization.verified import VerifiedRecord
+
+PermittedIntent = tuple[CoalitionCore, VerifiedRecord[Intent], VerifiedRecord[Permit]]
+"""A step in one of its coalitions."""
+
+
+def salted_outputs(step: Sequence[PermittedIntent]) -> set[str]:
+    """The outputs that a store salts if it can: also those of a checked class that no member may get today.
+
+    All outputs of pooled queries are salted: a few counts are easy to guess.
+    """
+    if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
+        return {output.group.asset for _, output in _outputs(step)}
+    return {
+        output.group.asset
+        for core, output in _outputs(step)
+        if _is_sealed(core, output) or _has_checked_class(core, output)
+    }
+
+
+def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
+    """Whether an output may only be recorded with a salted digest: it is sealed, or its copy would wait."""
+    has_partners = not all(core.is_alone for core, _, _ in step)
+    return any(
+        _is_sealed(core, output) or (has_partners and _copy_waits(core, output))
+        for core, output in _outputs(step)
+        if output.group.asset == asset
+    )
+
+
+def hides_discarded(step: Sequence[PermittedIntent], asset: str) -> bool:
+    """Whether the digest of data that are not kept, such as an extract, could give a salted version away."""
+    if asset in salted_outputs(step):
+        return True
+    return any(
+        version.body.content.salted
+        for core, intent, permit in step
+        for _, version in inputs_permitted(core, intent, permitted_classes(intent.body, permit.body.claims))
+    )
+
+
+def _outputs(step: Sequence[PermittedIntent]) -> Iterator[tuple[CoalitionCore, PermittedClass]]:
+    """The permitted outputs in each coalition; none before the fifth edition. An adoption writes nothing.
+
+    A version has one digest in all coalitions. Those with partners decide, because their members see it.
+    """
+    cores = [core for core, _, _ in step]
+    deciding = [core for core in cores if not core.is_alone] or cores
+    if all(core.holdings.edition < Edition.FIFTH for core in deciding):
+        return
+    for core, intent, permit in step:
+        if (intent.body.run.orchestrator, intent.body.run.step) != ADOPTION:
+            yield from ((core, output) for output in permitted_classes(intent.body, permit.body.claims))
+
+
+def _is_sealed(core: CoalitionCore, output: PermittedClass) -> bool:
+    return seals(core, output.group.asset, output.claim.state)
+
+
+def _has_checked_class(core: CoalitionCore, output: PermittedClass) -> bool:
+    releases = (release for bundle in core.policies for release in bundle.policy.releases)
+    checked = [release.data_class for release in releases if release.each_version]
+    return any(class_within(inner, outer) for outer in checked for inner in output.claim.state.data_classes)
+
+
+def _copy_waits(core: CoalitionCore, output: PermittedClass) -> bool:
+    policies = [bundle.policy for bundle in core.policies]
+    named = {name for policy in policies for release in policy.releases for name in release.recipients}
+    return any(checks_versions(policies, output.claim.state, name) for name in named - {core.identity.member})

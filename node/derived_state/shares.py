@@ -1,0 +1,57 @@
+"""Says which assets are shared, which of their versions can travel, and whose files a node keeps.
+
+Functions of the core.
+
+Spec: docs/spec/sharing.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.execution import Actuation
+
+PARQUET: Final = "application/vnd.apache.parquet"
+_FILE_TYPES: Final = (PARQUET, "text/csv")
+RETURN_A_TABLE: Final = (
+    "add a downstream asset that reads the data and returns it as a table, and share that asset instead"
+)
+
+
+def sharing_coalitions(core: CoalitionCore, asset: str) -> list[CoalitionCore]:
+    """The coalitions in which the operator shares an own asset."""
+    if not any(asset in coalition.shares for coalition in core.coalitions):
+        return []
+    return [coalition for coalition in core.coalitions.present() if asset in coalition.shares]
+
+
+def is_shared_with(core: CoalitionCore, asset: str, member: str) -> bool:
+    return any(member in coalition.shares[asset].to for coalition in sharing_coalitions(core, asset))
+
+
+def newest_generation(core: CoalitionCore, asset: str, partition: str) -> int:
+    """The highest generation of a partition in production, in any coalition of the node; 0 if it has none."""
+    heads = (other.store.heads(asset, partition, coalition=other.coalition) for other in core.coalitions)
+    return max((head.generation for some in heads for head in some), default=0)
+
+
+def file_type_of(version: Actuation) -> str:
+    """The media type of the file in which a version can travel; empty if its record names no such file."""
+    if version.shared is not None:
+        return PARQUET
+    if version.content.bound_by is not None:
+        return ""
+    return version.content.media_type if version.content.media_type in _FILE_TYPES else ""
+
+
+def file_missing(version: Actuation) -> TermForm:
+    """Why the node has no file of a version that it has just recorded."""
+    text = (
+        f"the node did not receive a file for {version.asset}. A table can be shared only if a step returns"
+        " it and its store does not retain rows from earlier runs. For dbt models, database or Spark"
+        f" tables, and appends, {RETURN_A_TABLE}. Attested steps must use Comity's file store, and every"
+        " step must run this version of Comity"
+    )
+    return TermForm("shared_file_missing", {"asset": version.asset}, message=text)

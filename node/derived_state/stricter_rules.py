@@ -1,0 +1,100 @@
+"""Says what today's rules would withhold of an earlier version, and refuses steps that read such columns."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from comity.attestation.state_machines.record_set import Holdings
+from comity.attestation.state_machines.stricter_policies import columns_withheld, stricter_since
+from comity.node.client.problems import Refused, first_of
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.derived_state.assets import governance_in
+from comity.node.derived_state.newly_masked_columns import columns_replaced
+from comity.node.messages.coded_reasons import obligation_form
+from comity.protocol.bodies.execution import Actuation, Intent, Permit
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord
+
+VERSIONS_KEPT_MAX: Final = 16_384
+"""Versions whose columns are remembered. A step can read 10,000, and a held run looks at its inputs each second."""
+
+
+def columns_outdated(core: CoalitionCore, version: bytes, kept: frozenset[str] | None) -> tuple[str, ...]:
+    """The columns of a version that policy has come to withhold, and that a step which reads the version could pass on.
+
+    Args:
+        kept: the columns that the step makes; None if it may make any.
+    """
+    dropped, replaced = _newly_dropped_and_replaced(core.holdings, core.holdings.epoch.id, version)
+    passed_on = dropped if kept is None else (name for name in dropped if name in kept)
+    # No class would follow a replaced column into one of another name.
+    return tuple(dict.fromkeys((*passed_on, *replaced)))
+
+
+@lru_cache(maxsize=VERSIONS_KEPT_MAX)
+def _newly_dropped_and_replaced(
+    holdings: Holdings, epoch: bytes, version: bytes
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """The columns of a version that the policies of an epoch, the newest one, have come to drop, and to replace."""
+    governance, record = holdings.governance(), holdings.get(version, Actuation)
+    if governance is None or governance.epoch.id != epoch or record is None:
+        return (), ()
+    return columns_withheld(holdings, governance, record), columns_replaced(holdings, governance, record)
+
+
+def outdated_message(core: CoalitionCore, version: bytes, kept: frozenset[str] | None = None) -> str:
+    """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
+    record, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
+    if record is None or not columns:
+        return ""
+    slot = record.body.asset + (f"@{record.body.partition}" if record.body.partition else "")
+    names = first_of([*map(column_as_written, columns)])
+    return (
+        f"{slot} was materialized under an earlier policy, and the current policy withholds some of its"
+        f" columns. It cannot be read in this coalition until {record.member} materializes it again."
+        f" Affected columns: {names}"
+    )
+
+
+def why_stricter(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
+    """How today's rules would withhold more of a version than those of its permit; empty if they would not."""
+    holdings = core.holdings
+    permit, intent = holdings.get(version.body.permit, Permit), holdings.get(version.body.intent, Intent)
+    if permit is None or intent is None or permit.body.epoch not in holdings.epochs:
+        return "this node does not have its permit and therefore cannot check it against the current rules"
+    stricter = stricter_since(holdings, governance_in(core), version, intent, permit)
+    rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
+    if stricter.columns:
+        return (
+            f"{rules} withhold some of its columns: {first_of([*map(column_as_written, stricter.columns)])}"
+        )
+    if stricter.obligations:
+        return (
+            f"{rules} require the step to"
+            f" {first_of([obligation_form(one).in_words() for one in stricter.obligations])}"
+        )
+    return f"{rules} refuse it" if stricter.refuses else ""
+
+
+def require_up_to_date(
+    core: CoalitionCore, asset: str, partition: str, realm: str, kept: frozenset[str] | None
+) -> None:
+    """Check that the newest version of an input holds no column that policy withholds today.
+
+    A version stays as it was made when policies become stricter. If it holds columns that they withhold, the node asks
+    for no step that reads it until its writer makes it again. This is the node's own check: voters do not repeat it.
+
+    Raises:
+        Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
+    """
+    heads = standing_heads(core, asset, partition, realm)
+    message = outdated_message(core, heads[0].actuation, kept) if heads else ""
+    if not message:
+        return
+    writer = core.holdings.epoch.writer_of(asset)
+    hint = "Materialize it again."
+    if writer != core.identity.member:
+        hint = f"Ask {writer} to materialize it again, then rerun this step."
+    raise Refused("input_without_lineage", message, 409, hint)

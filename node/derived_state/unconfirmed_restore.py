@@ -1,0 +1,88 @@
+"""Refuses the requests that rest on a list or a credential from before a restore, until the operator confirms.
+
+Functions of the core. `comity.node.core.restored_credentials` says which credentials wait.
+
+Spec: docs/spec/crossing.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.state_machines.supporting_records import chain_of
+from comity.node.client.problems import Refused, format_clause
+from comity.node.client.step_schemas import TermForm
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.governance import Credential
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.toml_values import date_of
+
+
+def restore_refusal(core: CoalitionCore, doubt: str, renewal: str = "") -> Refused:
+    """The refusal of a request that waits. `renewal` is the way to go on without a confirmation, if any."""
+    backup = next((restore.backup for restore in reversed(core.restored.read())), 0)
+    message = (
+        f"This node was restored from a backup{f' taken on {date_of(backup)}' if backup else ''}, and"
+        f" {doubt}."
+    )
+    first = f"{renewal}, or" if renewal else "Reapply any lost changes, then"
+    hint = f"{first} have the operator confirm the restore: {core.restored.command}"
+    return Refused("restore_unconfirmed", message, 409, hint)
+
+
+def term_of(refusal: Refused) -> TermForm:
+    return TermForm(refusal.code, message=format_clause(refusal.message, refusal.hint))
+
+
+def require_confirmed(core: CoalitionCore, credential: bytes) -> None:
+    """Refuse a credential that the node has set aside after a restore.
+
+    Raises:
+        Refused: `restore_unconfirmed`; `credential_missing` if it counts as revoked or suspended.
+    """
+    if not core.holdings.sets_aside(credential):
+        return
+    for link in chain_of(credential, core.holdings):
+        if state := core.restored.state_of(link):
+            text = (
+                f"The credential for {link.body.subject} is treated as {state} in {core.name}, because this"
+                f" node was restored from a backup and another credential with the same holder was {state}"
+                " after that backup."
+            )
+            raise Refused(
+                "credential_missing",
+                text,
+                422,
+                "Issue a new credential. For the options, run: comity credential issue --help",
+            )
+    if (old := core.restored.waiting_link(credential)) is not None:
+        doubt = f"the credential for {old.body.subject} may have been revoked or suspended since then"
+        raise restore_refusal(core, doubt, "Reissue the credential")
+
+
+def require_confirmed_author(core: CoalitionCore, record: SignedRecord) -> None:
+    """Refuse an approval, a ticket or a delegation under a credential that is set aside. Anybody may still object.
+
+    Raises:
+        Refused: as `require_confirmed`.
+        DecodeError: the body of the record is malformed.
+    """
+    header = record.header
+    if header.authority is None or record.kind.is_adverse(header.outcome):
+        return
+    if core.holdings.sets_aside(header.authority) and getattr(decode_body(record), "claim", "") != DECLINED:
+        require_confirmed(core, header.authority)
+
+
+def approvers_waiting(core: CoalitionCore, wanted: Collection[str]) -> list[TermForm]:
+    """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
+    if not wanted or core.restored.unconfirmed() is None:
+        return []
+    now, held = core.clock.now(), core.holdings.every(Credential)
+    approvers = (link.id for link in held if "approve" in link.body.actions and now < link.body.not_after)
+    if not any(map(core.restored.waiting_link, approvers)):
+        return []
+    doubt = "approvals signed with credentials from before the restore are not accepted yet"
+    return [term_of(restore_refusal(core, doubt, "Reissue the approver's credential"))]

@@ -1,0 +1,38 @@
+"""Chooses the withheld columns that a version's record names. Every member reads it, so it gets no new name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from comity.attestation.evaluation.claims import PermittedItem
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.decision_inputs.column_classes import folded
+from comity.protocol.serialization.name_escaping import column_spelled
+
+
+def names_on_record(
+    core: CoalitionCore, permitted: PermittedItem, inputs: Iterable[bytes], withheld: Sequence[str]
+) -> tuple[str, ...]:
+    """The withheld columns that the coalition's records name, or whose class the permit withholds.
+
+    Another name may be a value, as in a pivot table, or tell a partner what nobody has listed.
+    """
+    names = sorted({column_spelled(name) for name in withheld if name})
+    unknown = {folded(name) for name in names if not permitted.classes_withholding(name)}
+    for known in _known_names(core, permitted, inputs):
+        if not unknown:
+            break
+        unknown.difference_update(map(folded, known))
+    return tuple(name for name in names if folded(name) not in unknown)
+
+
+def _known_names(
+    core: CoalitionCore, permitted: PermittedItem, inputs: Iterable[bytes]
+) -> Iterator[Sequence[str]]:
+    group, governance = permitted.group, core.holdings.governance()
+    yield group.columns
+    yield [note.name for note in group.column_notes]
+    if governance is not None:
+        yield from (export.withheld for export in governance.exports_for(group.asset))
+    yield from {version.body.content.columns for version in core.holdings.get_all(inputs, Actuation)}

@@ -1,0 +1,148 @@
+"""Founds the three throw-away members of `comity dev`: homes, free ports, coalition, credentials, a first decision.
+
+Real organizations would do this with commands, each on its own machine. Do not copy it for them: there, only the
+organization itself has its key.
+"""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from typing import Final
+
+from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm, StepAnswer, StepForm
+from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
+from comity.node.coalition.governance_files import read_policies, read_taxonomy
+from comity.node.dev.folder import (
+    AUTHORITY_CLASS,
+    COALITION,
+    OUTSIDE,
+    OWNER_RULES,
+    POLICY,
+    PURPOSE,
+    REALM,
+    RULES,
+    TAXONOMY,
+    DevFolder,
+)
+from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
+from comity.node.maintenance.new_node_directory import NewHome
+from comity.node.node_dir.address import bind_problem
+from comity.node.node_dir.config import read_config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import PUBLIC, write_file
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import sha256
+
+LOOPBACK: Final = "127.0.0.1"
+PORTS: Final = range(20_000, 32_000)
+"""The ports of the nodes. The system assigns higher ones to other programs, even while a node starts."""
+FIRST_ASSET: Final = "hello"
+FIRST_WAIT_S: Final = 30.0
+"""Time for the first decision. The nodes are connected and vote by then."""
+
+
+def found_members(folder: DevFolder) -> CoalitionFile:
+    """Make the homes of the three organizations, and found their coalition.
+
+    Raises:
+        ConfigError: something cannot be written, or there is no free port.
+    """
+    folder.make()
+    site = {
+        "taxonomy.toml": TAXONOMY,
+        "policy.toml": POLICY,
+        "policy.cedar": RULES,
+        "owner.cedar": OWNER_RULES,
+    }
+    for name, text in site.items():
+        write_file(folder.site / name, text.encode(), mode=PUBLIC)
+    wanted = NewCoalition(
+        name=COALITION,
+        taxonomy=read_taxonomy(folder.site / "taxonomy.toml"),
+        policies=read_policies([folder.site / "policy.toml"]),
+        classes=(AUTHORITY_CLASS,),
+        realms=(REALM,),
+        owner_rules=folder.site / "owner.cedar",
+    )
+    homes: list[tuple[Home, NewHome]] = []
+    for member, port in zip(folder.members, free_ports(len(folder.members)), strict=True):
+        listen, namespaces = f"/ip4/{LOOPBACK}/tcp/{port}", (OUTSIDE,) if member == folder.first else ()
+        settings = NewHome(member.member, "n1", listen, namespaces=namespaces, purpose=PURPOSE)
+        homes.append((member.home, settings))
+    file, _ = found_coalition(wanted, homes)
+    write_coalition(folder.coalition, file)
+    return file
+
+
+def free_ports(count: int) -> list[int]:
+    """Free ports of the loopback, from a random place in `PORTS` on. Too few are a `ConfigError`."""
+    first = secrets.randbelow(len(PORTS))
+    free = (port for port in (*PORTS[first:], *PORTS[:first]) if bind_problem(LOOPBACK, port) is None)
+    if len(ports := list(itertools.islice(free, count))) < count:
+        raise ConfigError(f"Not enough free ports on {LOOPBACK} in the range {PORTS[0]} to {PORTS[-1]}.")
+    return ports
+
+
+def require_free_port(port: int, remedy: str) -> None:
+    """Raise `ConfigError` if a port of the loopback is in use, or may not be used."""
+    if (problem := bind_problem(LOOPBACK, port)) is not None:
+        raise ConfigError(f"Can't use port {port} on {LOOPBACK} ({problem}); {remedy}.")
+
+
+def require_resumable(folder: DevFolder) -> None:
+    """Check that the nodes of a kept folder can start.
+
+    Raises:
+        ConfigError: a home is damaged, or a port is in use, for example because the nodes run already.
+    """
+    for member in folder.members:
+        config = read_config(member.home.config)
+        if config.member != member.member:
+            raise ConfigError(
+                f"{member.home.path} is the node directory of {config.member}, but {member.member} was"
+                " expected."
+            )
+        remedy = (
+            f"check whether `comity dev` is already running in {folder.path}, and if it isn't, change"
+            f" `listen` in {member.home.config}"
+        )
+        require_free_port(int(config.listen.rpartition("/")[2]), remedy)
+
+
+def make_first_asset(folder: DevFolder) -> StepAnswer:
+    """Make one small file of the first member under a decision, as a step of Dagster does.
+
+    Raises:
+        NodeError: its node does not answer, or the work is not permitted.
+        ConfigError: the file cannot be written.
+    """
+    client = NodeClient.of_home(folder.first.home.path, "bridge")
+    content = b"Created with the approval of three organizations.\n"
+    form = StepForm(
+        orchestrator="comity",
+        run="dev",
+        step=FIRST_ASSET,
+        job="dev",
+        code=sha256(content).hex(),
+        outputs=[OutputForm(FIRST_ASSET, media_type="text/plain")],
+        purpose=PURPOSE,
+        wait_s=FIRST_WAIT_S,
+    )
+    answer = client.submit_step(form)
+    if answer.outcome != "execute":
+        return answer
+    (output,) = answer.outputs
+    started = client.start(StartForm(answer.intent, output.asset))
+    write_file(folder.assets / f"{FIRST_ASSET}.txt", content)
+    client.actuate(
+        ActuationForm(
+            intent=answer.intent,
+            start=started.start,
+            asset=output.asset,
+            digest=sha256(content).hex(),
+            size=len(content),
+            media_type="text/plain",
+        )
+    )
+    return answer

@@ -1,0 +1,184 @@
+"""Reads the facts that in-toto, PROV and OpenLineage share: an output's governance facet, and a version's lineage.
+
+The records come from the node's own store or from a bundle that it has exported, so they are not verified again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, Final, TypeAlias
+
+from comity.attestation.evaluation.claims import (
+    PermittedItem,
+    causes_in,
+    mode_without_claim,
+    outcomes_on,
+    read_version,
+)
+from comity.node.client.json_values import plain
+from comity.node.derived_state.assets import ADOPTION
+from comity.node.messages.coded_reasons import cause_form
+from comity.protocol.bodies.engine_media_types import Enforced, enforced
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Permit, Refusal
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.exchange.bundle import Bundle
+from comity.protocol.serialization.body_decoding import B, DecodedRecord, decoded
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.envelope import Header, SignedRecord
+from comity.protocol.serialization.name_escaping import with_article
+
+Json: TypeAlias = Any
+
+URN: Final = "urn:comity:"
+"""The prefix of Comity's own names. They name no host, so no reader fetches anything from a stranger."""
+RECORDS_CACHED_MAX: Final = 256
+"""Records that stay decoded. Thousands of versions may share an intent, a permit and its votes."""
+
+
+class Records:
+    """Records by their ids.
+
+    Raises:
+        DecodeError: from `header` and `body`, if the record was pruned or its body was erased.
+    """
+
+    def __init__(self, load: Callable[[bytes], SignedRecord | None]) -> None:
+        self._load = lru_cache(RECORDS_CACHED_MAX)(load)
+        self.find = lru_cache(RECORDS_CACHED_MAX)(self._find)
+
+    @classmethod
+    def of(cls, bundle: Bundle) -> Records:
+        return cls({record.id: record for record in (*bundle.epochs, *bundle.records)}.get)
+
+    def _find(self, record: bytes) -> DecodedRecord[Form] | None:
+        return decoded(self._load(record), Form)
+
+    def header(self, record: bytes) -> Header:
+        signed = self._load(record)
+        if signed is None:
+            raise _not_held(record)
+        return signed.header
+
+    def body(self, record: bytes, form: type[B]) -> B:
+        held = self.find(record)
+        if held is None or not isinstance(held.body, form):
+            raise _not_held(record)
+        return held.body
+
+    def decision(self, record: bytes) -> Permit | Refusal:
+        is_permit = self.header(record).kind == "permit"
+        return self.body(record, Permit) if is_permit else self.body(record, Refusal)
+
+
+def _not_held(record: bytes) -> DecodeError:
+    return DecodeError(f"record {record.hex()[:16]} is not available on this node")
+
+
+def cause_json(cause: Cause, sentences: Mapping[str, str]) -> Json:
+    return {"code": cause.code, "rule": cause.rule, "message": cause_form(cause, sentences).in_words()}
+
+
+def governance(
+    records: Records,
+    decision: bytes,
+    output: PermittedItem | int,
+    sentences: Mapping[str, str],
+    made: Actuation | None = None,
+) -> Json:
+    """The decision on one output, as docs/governance-facet.schema.json describes it.
+
+    Args:
+        decision: the id of a permit or a refusal.
+        output: an output that is permitted, or the index of a class that is not.
+        sentences: what the rules say to people, by their ids.
+    """
+    header, decided = records.header(decision), records.decision(decision)
+    intent = records.body(decided.intent, Intent)
+    claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
+    votes = outcomes_on(index, map(records.find, decided.votes))
+    if len(votes) < len(decided.votes):
+        raise DecodeError(f"a vote for decision {decision.hex()[:16]} is not available on this node")
+    beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
+    withheld, how = enforced(made, beyond) if made is not None else (beyond, Enforced())
+    more = {
+        "enforcement": how.get("enforcement"),
+        "seen": how.get("seen"),
+        "columnsNotAllowed": how.get("columns_not_allowed")
+        or ([] if how.get("enforcement") == "checked" else None),
+    }
+    return {
+        "asset": intent.classes[index].asset,
+        "outcome": str(claim.mode if claim else mode_without_claim(votes.values())),
+        "causes": [cause_json(cause, sentences) for cause in causes_in(votes.values())],
+        "purpose": intent.purpose,
+        "requester": intent.requester,
+        "realm": records.header(decided.intent).realm,
+        "votes": {member: str(outcome.mode) for member, outcome in votes.items()},
+        "coalition": (header.coalition or b"").hex(),
+        "epoch": records.header(decided.epoch).number,
+        "intent": decided.intent.hex(),
+        header.kind: decision.hex(),
+        "origin": plain(intent.run),
+        "owners": list(claim.state.owners) if claim else [],
+        "dataClasses": list(claim.state.data_classes) if claim else [],
+        "obligations": plain(claim.obligations) if claim else [],
+        "columnsWithheld": withheld,
+        **{name: value for name, value in more.items() if value},
+    }
+
+
+def file_digest(content: Content) -> str:
+    """The SHA-256 of a version's file in hex; empty if its digest is salted, or of something else.
+
+    Under the first edition only the media type says that a digest is of a table, a value or a folder.
+    """
+    is_file = content.bound_by is None and not content.media_type.startswith("application/vnd.comity.")
+    return content.digest.hex() if is_file and not content.salted else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A version, and how it was permitted."""
+
+    id: bytes
+    header: Header
+    made: Actuation
+    permitted: PermittedItem
+
+    @property
+    def is_adopted(self) -> bool:
+        """Whether the data existed before, so that no step made them."""
+        run = self.permitted.intent.run
+        return (run.orchestrator, run.step) == ADOPTION
+
+
+def name_of(version: Actuation) -> str:
+    return f"{version.asset}@{version.partition}" if version.partition else version.asset
+
+
+def versions_in(bundle: Bundle, records: Records) -> list[Version]:
+    """The target of a bundle and all versions that it was made from, the nearest first.
+
+    Raises:
+        ConfigError: the target is not a version.
+        DecodeError: a version lacks its intent or its permit.
+    """
+    if (kind := records.header(bundle.targets[0]).kind) != "actuation":
+        raise ConfigError(
+            f"This format can describe only asset versions, but the record is {with_article(kind)}. Specify"
+            " an asset instead."
+        )
+    versions: list[Version] = []
+    waiting, seen = list(bundle.targets), set(bundle.targets)
+    for version_id in waiting:
+        actuation = records.body(version_id, Actuation)
+        permitted = read_version(actuation, records.find)
+        if permitted is None:
+            raise DecodeError(f"this node has no permit that allows version {version_id.hex()[:16]}")
+        versions.append(Version(version_id, records.header(version_id), actuation, permitted))
+        waiting.extend(i for i in actuation.inputs if i not in seen)
+        seen.update(actuation.inputs)
+    return versions

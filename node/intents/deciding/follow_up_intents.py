@@ -1,0 +1,99 @@
+"""The second intent of a step that has found copies of classed columns in its outputs.
+
+A record's state equals that of its permit, so a further class needs a further decision. The second intent names the
+copies, and the same input versions as the first. If it is deferred, a rerun of the step continues it.
+
+Spec: docs/spec/lineage.md section 6.1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from comity.node.client.column_schemas import ColumnCopy
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import StepForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import crossed_by, together
+from comity.node.core.intent_state import decode_state
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.step_responses import tracked_intent
+from comity.node.intents.deciding.intent_submission import may_begin, resumable
+from comity.node.intents.drafting.coalition_drafts import CoalitionDraft, drafted
+from comity.node.intents.drafting.credentials_and_tickets import Defaults
+from comity.node.intents.drafting.drafts import Share
+
+
+def note_second(core: CoalitionCore, form: StepForm, parts: Sequence[CoalitionDraft]) -> None:
+    """Check that some drafts are for the work of the intent that they follow, and note their copies with that intent.
+
+    Raises:
+        Refused: `not_found`, `permit_of_another_run`, `form_invalid`, `input_without_lineage`.
+    """
+    first = together(core, id_in_form(form.follows, "follows"))
+    groups = [group for linked in first for group in tracked_intent(*linked).intent.body.classes]
+    outputs = {group.asset for group in groups}
+    if not all(may_begin(*linked, form.run) for linked in first):
+        raise Refused(
+            "permit_of_another_run",
+            "The earlier intent that this request refers to in `follows` was not requested by this run.",
+        )
+    if not outputs.issuperset(asset_id(core, output.asset) for output in form.outputs):
+        raise Refused(
+            "form_invalid",
+            "The earlier intent that this request refers to in `follows` has different outputs.",
+            422,
+        )
+    if not dict(first).keys() >= {part.core for part in parts}:
+        raise _rerun_refusal(
+            "The step is now governed by an additional coalition, which did not vote on its original intent."
+        )
+    read = {slot for linked in first for slots in crossed_by(*linked).values() for slot in slots}
+    read |= {
+        (core.identity.member, group.asset, item.partition, item.generation)
+        for group in groups
+        for item in group.items
+    }
+    for share in (part.form for part in parts if isinstance(part.form, Share)):
+        if newer := {slot for slots in share.crossed.values() for slot in slots} - read:
+            _, asset, _, _ = min(newer)
+            raise _rerun_refusal(f"A new version of {asset} was materialized after the step read it.")
+    coalition, intent = first[0]
+    if (row := coalition.store.intent(intent)) is not None:
+        state = replace(decode_state(row.state), later_copies=form.column_copies)
+        coalition.store.save_intent(replace(row, state=state.encoded()))
+
+
+def _rerun_refusal(why: str) -> Refused:
+    return Refused("input_without_lineage", why, 409, "Run the step again.")
+
+
+def continued(
+    core: CoalitionCore, form: StepForm, defaults: Defaults, parts: Sequence[CoalitionDraft]
+) -> Sequence[CoalitionDraft]:
+    """The drafts of the open second intent of an equal step, if there is one; otherwise the step's own drafts."""
+    latest = parts
+    while len(copies := _later_copies(latest[0])) > len(latest[0].form.column_copies):
+        latest = drafted(core, replace(form, column_copies=copies), defaults)
+    if latest is parts:
+        return parts
+    is_open = all(resumable(part.core, part.chosen.draft, part.form) for part in latest)
+    return latest if is_open else parts
+
+
+def _later_copies(part: CoalitionDraft) -> list[ColumnCopy]:
+    """The copies that an equal step has found under today's policies. Another policy may call such a column plain."""
+    core = part.core
+    for row in core.store.intents(dedup=part.chosen.draft.dedup):
+        copies = decode_state(row.state).later_copies if row.status == "permitted" else []
+        if copies and all(_has_same_policies(*linked) for linked in together(core, row.intent)):
+            return copies
+    return []
+
+
+def _has_same_policies(core: CoalitionCore, intent: bytes) -> bool:
+    tracked = core.requester.tracked(intent)
+    if tracked is None or tracked.permit is None:
+        return False
+    return core.holdings.epochs[tracked.permit.body.epoch].body.policies == core.holdings.epoch.body.policies

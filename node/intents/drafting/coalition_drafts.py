@@ -1,0 +1,119 @@
+"""Drafts a step's share for each of its coalitions, in one execution mode and realm; skips steps in audit mode."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import StepForm
+from comity.node.core.core import CoalitionCore
+from comity.node.intents.drafting.credentials_and_tickets import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.crossings import shares_of
+from comity.node.intents.drafting.deciding_coalitions import divided, newest_version
+from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
+from comity.node.intents.drafting.execution_modes import ChosenDraft, draft_least_harmful, way_for_all
+from comity.protocol.decision_inputs.execution_modes import realm_of
+from comity.protocol.serialization.identifiers import sha256
+
+
+@dataclass(frozen=True, slots=True)
+class CoalitionDraft:
+    """The draft of a step for one coalition."""
+
+    core: CoalitionCore
+    form: StepForm
+    chosen: ChosenDraft
+
+
+def is_step_in_audit_mode(core: CoalitionCore, form: StepForm) -> bool:
+    """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
+    if not core.read_audit_mode().patterns:
+        return False
+    require_open(core, form)
+    present = core.coalitions.present()
+    enforcing = [coalition for coalition in present if not is_observed(coalition, form)]
+    return enforcing != present and not any(is_governed(coalition, form) for coalition in enforcing)
+
+
+def shares(
+    cores: Sequence[CoalitionCore], form: StepForm, defaults: Defaults, realm: str = ""
+) -> Mapping[CoalitionCore, StepForm]:
+    """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
+
+    Raises:
+        Refused: as `divided` and `shares_of`.
+    """
+    first, *others = cores
+    if not others:
+        # There is no border, so the share is the step as it was given.
+        return {first: form} if is_governed(first, form) and form.outputs else {}
+    step = divided(cores, form, realm or realm_foreseen(first, form.credential, form.ticket))
+    return shares_of(step, defaults) if step.deciders else {}
+
+
+def drafted(core: CoalitionCore, form: StepForm, defaults: Defaults) -> list[CoalitionDraft]:
+    """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
+
+    Raises:
+        Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
+    """
+    return drafts_of(shares_in_one_way(core, form, defaults), defaults)
+
+
+def shares_in_one_way(
+    core: CoalitionCore, form: StepForm, defaults: Defaults
+) -> Mapping[CoalitionCore, StepForm]:
+    if is_step_in_audit_mode(core, form):
+        return {}
+    cores = list(core.coalitions)
+    forms = shares(cores, form, defaults)
+    if len(forms) <= 1:
+        return forms
+    way = way_for_all(forms, defaults)
+    if realm := realm_of(way):
+        forms = shares(cores, form, defaults, realm)
+    return {
+        decider: replace(share, way=way) if isinstance(share, Share) else share
+        for decider, share in forms.items()
+    }
+
+
+def drafts_of(forms: Mapping[CoalitionCore, StepForm], defaults: Defaults) -> list[CoalitionDraft]:
+    parts = [
+        CoalitionDraft(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
+        for core, form in forms.items()
+    ]
+    if len(parts) <= 1:
+        return parts
+    realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
+    if len({realm for realm, _ in realms}) > 1:
+        listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
+        message = f"The step's credentials are for different environments: {listed}."
+        raise Refused("realm_mixed", message, 409, "To review them, run `comity credential list`.")
+    # An intent is found again only by a step that is equal in all of its coalitions.
+    equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
+    drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
+    return [replace(p, chosen=replace(p.chosen, draft=draft)) for p, draft in zip(parts, drafts, strict=True)]
+
+
+def lacking_inputs(
+    core: CoalitionCore, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None = None
+) -> list[tuple[str, str]]:
+    """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
+    slots = list(slots)
+    lacking: dict[tuple[str, str], None] = {}
+    for coalition in core.coalitions.present():
+        for asset, partition in missing_inputs(coalition, slots, realm, kept):
+            version = newest_version(core.coalitions, asset, partition, realm)
+            is_others = coalition.holdings.epoch.writer_of(asset) not in (None, coalition.identity.member)
+            if version is None or coalition in version.records or is_others:
+                lacking[asset, partition] = None
+    return list(lacking)
+
+
+def audit_mode_shares(
+    core: CoalitionCore, form: StepForm, defaults: Defaults
+) -> Mapping[CoalitionCore, StepForm]:
+    """The step in audit mode as each coalition would judge it. If none would, the first one notes that."""
+    return shares(list(core.coalitions), form, defaults) or {core: form}

@@ -1,0 +1,187 @@
+"""Writes the classes and sources of columns into an intent: from definitions, found copies and older rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import (
+    EVERY,
+    classes_given,
+    labels_of,
+    listing,
+    naming,
+    unpacked,
+)
+from comity.attestation.evaluation.lineage import Input
+from comity.node.client.column_schemas import REPLACED, ColumnCopy
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import ColumnNoteForm, OutputForm, StepForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import standing_heads
+from comity.node.derived_state.undeclared_columns import with_undeclared
+from comity.node.sql_tracing.columns import ALL_COLUMNS
+from comity.protocol.bodies.execution import Actuation, ColumnNote, ItemClass
+from comity.protocol.decision_inputs.column_classes import PLAIN, WILDCARD, column_key, keys_of
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+
+SOURCES_IN_DOUBT_MAX: Final = 256
+"""Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds
+a class that is lost by this, and refuses the model."""
+
+
+def with_notes(
+    core: CoalitionCore,
+    classes: tuple[ItemClass, ...],
+    outputs: Mapping[str, OutputForm],
+    supposed: Sequence[Input] = (),
+    copies: Sequence[ColumnCopy] = (),
+) -> tuple[ItemClass, ...]:
+    """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
+
+    Sources that have no class are left out. So the intent of a large dbt project stays small, and names few columns.
+
+    Args:
+        outputs: by whole asset id.
+        supposed: inputs that count as made, beside those of the classes.
+        copies: as `copies_counted` gives them.
+
+    Raises:
+        Refused: `form_invalid`, if a note names something that is not a class.
+    """
+    governance = core.holdings.governance()
+    if governance is None or governance.edition < Edition.THIRD:
+        return classes
+    has_notes = any(form.column_notes or form.keeps_rows or form.is_unseen for form in outputs.values())
+    if not copies and not has_notes:
+        return classes
+    classed: set[bytes] = set()
+    held = core.holdings.get_all({source for group in classes for source in group.inputs}, Actuation)
+    read = (*held, *(source.actuation for source in supposed))
+    states = {
+        (record.body.asset, state.column_classes) for record in read if (state := record.header.governance)
+    }
+    for asset, entries in states:
+        classed.update(*unpacked(governance, entries).values(), *classes_given(governance, asset).values())
+    noted: list[ItemClass] = []
+    # Parents come before the outputs that are made from them.
+    for group in classes:
+        output = outputs[group.asset]
+        own_copies = [copy for copy in copies if copy.asset == group.asset]
+        forms = with_copied_sources(governance, output.column_notes, own_copies)
+        classed.update(*naming(governance, group.asset).values())
+        if any(ALL_COLUMNS in form.sources for form in forms):
+            names = sorted(
+                {name for name in _names_read(core, governance, group, noted) if keys_of(name) & classed}
+            )
+            in_doubt = [column_as_written(name) for name in names[:SOURCES_IN_DOUBT_MAX]]
+            forms = [
+                replace(form, sources=[*form.sources, *in_doubt]) if ALL_COLUMNS in form.sources else form
+                for form in forms
+            ]
+        if output.keeps_rows and (output.columns is not None or not group.columns or group.listed):
+            forms = _with_older_rows(core, governance, group, forms)
+        notes = _notes(group.asset, forms, classed, own_copies)
+        classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())
+        for crossing in group.crossings:
+            classed.update(*unpacked(governance, crossing.state.column_classes).values())
+        noted.append(msgspec.structs.replace(group, column_notes=notes))
+    return with_undeclared(core, noted, outputs, supposed)
+
+
+def copies_counted(core: CoalitionCore, form: StepForm) -> Sequence[ColumnCopy]:
+    """The copies of columns that a coalition takes into account: none before the fifth edition."""
+    return form.column_copies if core.holdings.edition >= Edition.FIFTH else ()
+
+
+def with_copied_sources(
+    governance: Governance, forms: Iterable[ColumnNoteForm], copies: Iterable[ColumnCopy]
+) -> list[ColumnNoteForm]:
+    """The notes of an output, in which each of its copies has its source, as if the definition declared it."""
+    notes = list(forms)
+    for copy in copies:
+        note = next((note for note in notes if note.name == copy.column), ColumnNoteForm(copy.column))
+        # No class follows into a column that a policy lists with another class, so the note states the classes.
+        key = column_key(column_spelled(copy.column))
+        is_listed = any(key in keys for keys in listing(governance, copy.asset).values())
+        classes = [name for name in copy.classes if name != REPLACED] if is_listed else []
+        notes = [other for other in notes if other is not note]
+        notes.append(ColumnNoteForm(copy.column, [*note.classes, *classes], [*note.sources, copy.source]))
+    return notes
+
+
+def _names_read(
+    core: CoalitionCore, governance: Governance, group: ItemClass, earlier: Sequence[ItemClass]
+) -> Iterator[str]:
+    """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
+    reached, waiting = set[int](), [group]
+    while waiting:
+        output = waiting.pop()
+        assets = [earlier[index].asset for index in output.parents]
+        for version in core.holdings.get_all({*output.inputs, *output.items[0].inputs}, Actuation):
+            yield from version.body.content.columns
+            assets.append(version.body.asset)
+        for rule in (rule for asset in assets for rule in governance.rules_for(asset)):
+            yield from (column.name for column in rule.classed() if not column.name.startswith(WILDCARD))
+        for index in set(output.parents) - reached:
+            yield from (note.name for note in earlier[index].column_notes)
+            reached.add(index)
+            waiting.append(earlier[index])
+
+
+def _with_older_rows(
+    core: CoalitionCore, governance: Governance, group: ItemClass, forms: Iterable[ColumnNoteForm]
+) -> list[ColumnNoteForm]:
+    """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
+    versions = {item.previous for item in group.items if item.previous is not None}
+    if group.items[0].partition:
+        # One table has all partitions.
+        versions.update(head.actuation for head in standing_heads(core, group.asset))
+    older = {
+        (state.column_classes, version.body.content.columns)
+        for version in core.holdings.get_all(versions, Actuation)
+        if (state := version.header.governance)
+    }
+    by_name = {form.name: form for form in forms}
+    for entries, columns in older:
+        for name, labels in labels_of(governance, entries, columns, of=group.asset).items():
+            form = by_name.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
+            by_name[form.name] = replace(form, classes=[*form.classes, *(label for label, _ in labels)])
+    return list(by_name.values())
+
+
+def _notes(
+    asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes], copies: Sequence[ColumnCopy]
+) -> tuple[ColumnNote, ...]:
+    notes: list[ColumnNote] = []
+    for form in sorted(forms, key=lambda form: form.name):
+        name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
+        # The column's own name needs no note.
+        sources = {
+            source for source in map(column_spelled, form.sources) if column_key(source) != column_key(name)
+        }
+        kept = sorted(source for source in sources if EVERY in classed or keys_of(source) & classed)
+        whole = [copy for copy in copies if copy.is_whole and copy.column == form.name]
+        # Names of another coalition do not cross, unless an obligation has named them already.
+        known = (copy for copy in whole if REPLACED in copy.classes or column_spelled(copy.source) in kept)
+        copy_of = sorted({column_spelled(copy.source) for copy in known})
+        if classes or kept or copy_of:
+            fields = {"name": name, "classes": classes, "sources": kept, "copy_of": copy_of}
+            try:
+                notes.append(msgspec.convert(fields, ColumnNote))
+            except msgspec.ValidationError as exc:
+                message = (
+                    f"Invalid name or classes {classes!r:.80} for the column {form.name!r:.80} of {asset}:"
+                    f" {exc}"
+                )
+                hint = (
+                    "Class names can contain only lowercase letters, digits, and underscores, as in"
+                    " `personal`."
+                )
+                raise Refused("form_invalid", message, 422, hint) from exc
+    return tuple(notes)

@@ -1,0 +1,136 @@
+"""Adds the lists by which rules leave out rows to a step's inputs, and refuses the step if a list may be stale."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import lru_cache
+
+from comity.attestation.evaluation.evaluation_context import CompiledPolicy
+from comity.attestation.policy.count_lint import obligations_of
+from comity.attestation.policy.rules import ParsedRule
+from comity.attestation.policy.satisfiability import possible_for
+from comity.attestation.policy.vocabulary import PolicyNames
+from comity.node.access_checks.request import HeldVersion
+from comity.node.client.problems import Refused
+from comity.node.client.step_schemas import InputForm, StepForm, TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.filter_lists import applied_to, lists_named, require_lists, unrecorded
+from comity.node.derived_state.record_limits import suggest_upgrade
+from comity.node.intents.drafting.credentials_and_tickets import realm_foreseen
+from comity.node.intents.drafting.deciding_coalitions import newest_version
+from comity.node.intents.drafting.drafts import assets_made
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD
+from comity.protocol.limits import BODY_BYTES_MAX
+from comity.protocol.pooling.records import is_answer
+from comity.protocol.serialization.encoding import decode, encode
+
+
+def with_lists(core: CoalitionCore, form: StepForm) -> StepForm:
+    """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
+    names = _lists_by_output(core, form)
+    if not names:
+        return form
+    # An answer is made from the rows that the lists of its extract have left.
+    names |= {asset: sorted(set[str]().union(*names.values())) for asset in names if is_answer(asset)}
+    known = names.keys() | {asset_id(core, entry.asset) for entry in form.inputs}
+    new = sorted({name for lists in names.values() for name in lists if asset_id(core, name) not in known})
+    outputs = [
+        output
+        if output.reads is None
+        else replace(output, reads=list(dict.fromkeys([*output.reads, *names[asset_id(core, output.asset)]])))
+        for output in form.outputs
+    ]
+    return replace(form, inputs=[*form.inputs, *map(InputForm, new)], outputs=outputs)
+
+
+def _lists_by_output(core: CoalitionCore, form: StepForm) -> dict[str, list[str]]:
+    """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
+    policies = (policy for holder in core.coalitions.with_copy(core) for policy in holder.policies)
+    bundles = [bundle for bundle in policies if "_listed" in bundle.policy.rules]
+    assets = assets_made(core, form).values() if bundles else ()
+    return {asset: _lists_of(bundles, asset) for asset in assets}
+
+
+def _lists_of(bundles: Iterable[CompiledPolicy], asset: str) -> list[str]:
+    terms = (term for bundle in bundles for term in list_obligations(bundle, asset))
+    return sorted({str(term.parameters["list"]) for term in terms})
+
+
+def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
+    """The obligations with a list that the rules of a policy can put on an asset."""
+    rule = bundle.rule_for(asset)
+    demands = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    return [
+        term for term, written in demands if possible_for((asset, source_of(asset) or asset), written.policy)
+    ]
+
+
+@lru_cache(maxsize=16)
+def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, ParsedRule]]]:
+    """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
+    policy, lists = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, ParsedRule]]]()
+    for demand in obligations_of(policy.rules, PolicyNames.of(policy, None)):
+        name = demand.obligation.parameters.get("list")
+        if demand.obligation.code in LISTS and demand.entry is not None and isinstance(name, str):
+            lists.setdefault(demand.entry[1].pattern, []).append((demand.obligation, demand.written))
+    return lists
+
+
+def list_read(core: CoalitionCore, intent: bytes, name: str) -> HeldVersion | None:
+    """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
+    asset, by_partition = asset_id(core, name), dict[str, HeldVersion]()
+    for holder, intent_id in together(core, intent):
+        asked = holder.holdings.get(intent_id, Intent)
+        for version in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
+            if version.body.asset == asset:
+                by_partition[version.body.partition] = holder, version
+    return by_partition.get("") if len(by_partition) == 1 else None
+
+
+def require_periods_known(core: CoalitionCore) -> None:
+    """Refuse data under a list with a period in a coalition whose voters would admit what is made from them for ever.
+
+    Raises:
+        Refused: `crossing_not_possible`.
+    """
+    if core.holdings.edition < Edition.FOURTH:
+        text = (
+            f"A rule with `{PERIOD}` applies to this data, but {core.name} does not support withdrawal"
+            " periods yet."
+        )
+        raise Refused("crossing_not_possible", text, 409, suggest_upgrade(core.name))
+
+
+def require_lists_of_step(
+    core: CoalitionCore, form: StepForm, obligations: Iterable[Obligation | TermForm]
+) -> None:
+    """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
+
+    Args:
+        obligations: those that its permit would have. They are only read if a list may wait.
+
+    Raises:
+        Refused: as `require_lists`.
+    """
+    names, is_restored = _lists_by_output(core, form), core.restored.unconfirmed() is not None
+    if not form.outputs or not (is_restored or any(names.values())):
+        return
+    realm = realm_foreseen(core, form.credential, form.ticket)
+    if not is_restored:
+        if unrecorded(core, (name for lists in names.values() for name in lists), realm):
+            require_lists(core, lists_named(core, obligations) - names.keys(), realm)
+        return
+    slots = ((asset_id(core, version.asset), version.partition) for version in form.inputs)
+    versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
+    applied = applied_to(core, (twin for version in versions if version for twin in version.records.values()))
+    lists, outputs = lists_named(core, (*applied, *obligations)), set(assets_made(core, form).values())
+    # The step that makes a list again may read a table to which the list was applied.
+    require_lists(core, lists - outputs if len(outputs) == 1 else lists, realm)

@@ -1,0 +1,379 @@
+"""Traces through the lineage which columns of a version were masked, and whether an agent has chosen their values.
+
+A column is followed by its name. `protocol/decision_inputs/masked_columns.py` has what follows from the result.
+
+Spec: docs/spec/execution.md section 12.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from comity.attestation.evaluation.claims import permitted_classes, read_version
+from comity.node.access_checks.request import HeldVersion
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import crossed_by, crossed_into, together
+from comity.node.derived_state.assets import asset_id, named_here
+from comity.node.derived_state.class_obligations import keyed_obligations
+from comity.protocol.bodies.execution import Actuation, Intent, Permit, Start
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
+from comity.protocol.decision_inputs.masked_columns import (
+    OLDER_ROWS,
+    Replaced,
+    after,
+    list_term,
+    lists_met,
+    without_lists,
+)
+from comity.protocol.decision_inputs.value_obligations import (
+    CLASS_KEYS,
+    FIXED,
+    LISTS,
+    OWN,
+    PSEUDONYM,
+    REPLACEMENTS,
+    columns_of,
+)
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.name_escaping import column_as_written
+from comity.protocol.serialization.verified import VerifiedRecord, only
+
+TRACES_KEPT_MAX: Final = 100_000
+"""Versions whose result stays in memory. Records never change, so each is read once."""
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """The replacements behind a version. A list is named with the generation that was applied.
+
+    Attributes:
+        by_agent: an asset that an agent has made, and that the version is or is made from.
+        probed: an asset in which values that an agent chose got pseudonyms, or were looked up in a list.
+        lists: of a version that an agent has made, the lists that its extracts had met.
+        is_whole: whether all records behind it are held.
+    """
+
+    replaced: frozenset[Replaced] = frozenset()
+    by_agent: str = ""
+    probed: str = ""
+    lists: frozenset[str] = frozenset()
+    is_whole: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """A version, or an output of the same step, that something is made from. `columns` are in lower case."""
+
+    name: str
+    columns: frozenset[str]
+    trace: Trace
+    is_list: bool = False
+
+
+_KEPT: Final = WeakKeyDictionary[object, dict[bytes, Trace]]()
+
+
+def columns_in(spelled: Iterable[str]) -> frozenset[str]:
+    return frozenset(column_as_written(name).casefold() for name in spelled)
+
+
+def lists_applied(
+    core: CoalitionCore, terms: Iterable[Obligation], read: Sequence[HeldVersion]
+) -> set[tuple[str, str]]:
+    """The lists of some obligations with the generation that was read, each with its column."""
+    generations = {version.body.asset: version.body.generation for _, version in read}
+    applied: set[tuple[str, str]] = set()
+    for term in terms:
+        if term.code not in LISTS:
+            continue
+        name = str(term.parameters.get("list"))
+        asset = asset_id(core, name)
+        if asset in generations:
+            with_generation = f"{list_term(term.code, name)} {generations[asset]}"
+            applied.update((with_generation, column.casefold()) for column in columns_of(term.parameters))
+    return applied
+
+
+def obligations_of(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
+    """The obligations of a version's permit, and those for classes in its other coalitions."""
+    permitted = read_version(version.body, core.holdings.get)
+    if permitted is None:
+        # Without the permit, only replacements count: the restrictions also have the row filters of the inputs.
+        restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
+        return tuple(term for term in restrictions if term.code in REPLACEMENTS)
+    # An obligation for a class stays in the coalition that has asked for it.
+    twins = (
+        read_version(twin.body, coalition.holdings.get)
+        for coalition, twin in core.coalitions.twins(core, version)
+    )
+    others = (
+        term for twin in twins if twin for term in keyed_obligations(twin) if CLASS_KEYS in term.parameters
+    )
+    names = list(map(column_as_written, version.body.content.columns))
+    return tuple(by_name([*keyed_obligations(permitted), *others], names))
+
+
+def by_name(terms: Iterable[Obligation], names: Collection[str]) -> Iterator[Obligation]:
+    """Yield each obligation. After an obligation for a class, yield a copy for each column in `names` of that class."""
+    for term in terms:
+        yield term
+        if CLASS_KEYS not in term.parameters:
+            continue
+        options = {
+            name: value for name, value in term.parameters.items() if name not in ("class", CLASS_KEYS)
+        }
+        for column in columns_of(term.parameters, names):
+            yield Obligation(term.code, {**options, "column": column})
+
+
+def read_for(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> tuple[list[HeldVersion], bool]:
+    """The versions that a version is made from, in any coalition, and whether all of them are held."""
+    own = [(core, source) for source in core.holdings.get_all(version.body.inputs, Actuation)]
+    crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, version))
+    is_whole = len(own) == len(version.body.inputs)
+    return [*own, *(source for sources in crossed for source in sources)], is_whole
+
+
+@dataclass(slots=True)
+class StepOutput:
+    read: dict[tuple[str, str], HeldVersion] = field(default_factory=dict[tuple[str, str], HeldVersion])
+    parents: set[str] = field(default_factory=set[str])
+    columns: frozenset[str] = frozenset()
+
+
+def outputs_of(core: CoalitionCore, intent_id: bytes) -> dict[str, StepOutput]:
+    """The assets that a step makes, each with the versions that it is made from."""
+    outputs: dict[str, StepOutput] = {}
+    for coalition, linked_id in together(core, intent_id):
+        intent, crossed = coalition.holdings.get(linked_id, Intent), crossed_by(coalition, linked_id)
+        if intent is None:
+            continue
+        for group in intent.body.classes:
+            output = outputs.setdefault(group.asset, StepOutput(columns=columns_in(group.columns)))
+            versions = coalition.holdings.get_all(sorted(group.all_inputs()), Actuation)
+            inputs = [(coalition, version) for version in versions]
+            for crossing in group.crossings:
+                for slot in crossed.get(crossing.origin, ()):
+                    inputs += core.coalitions.versions_in(slot)[:1]
+            for origin, version in inputs:
+                output.read[version.body.asset, version.body.partition] = (origin, version)
+            output.parents.update(intent.body.classes[i].asset for i in group.parents)
+    return outputs
+
+
+def by_input(inputs: Iterable[Input]) -> set[Replaced]:
+    return {replace(replaced, via=table.name) for table in inputs for replaced in table.trace.replaced}
+
+
+def real_columns(inputs: Iterable[Input]) -> set[str]:
+    """The columns that some input has with its real values. A column of that name may have those, or replaced ones."""
+    real: set[str] = set()
+    for table in inputs:
+        if not table.is_list:
+            real |= table.columns - {replaced.column for replaced in table.trace.replaced}
+    return real
+
+
+def made_from(inputs: Sequence[Input], columns: Collection[str] | None, new: Iterable[Replaced]) -> Trace:
+    """The trace of a table that is made from `inputs` under the `new` replacements. `columns` is None for all columns.
+
+    A replacement is inherited if the table has its column, and no input has real values under that name. Other
+    pseudonyms are inherited without a column, because they may be in any.
+    """
+    real, in_table = real_columns(inputs), set[Replaced]()
+    for replaced in by_input(inputs):
+        if replaced.column not in real and (columns is None or replaced.column in columns):
+            in_table.add(replaced)
+        elif replaced.code == PSEUDONYM:
+            in_table.add(replace(replaced, column=""))
+    for replaced in new:
+        if columns is None or replaced.column in columns:
+            in_table = after(in_table, replaced)
+    traces = [table.trace for table in inputs]
+    return Trace(
+        frozenset(replace(replaced, via="") for replaced in in_table),
+        max((trace.by_agent for trace in traces), default=""),
+        max((trace.probed for trace in traces), default=""),
+        is_whole=all(trace.is_whole for trace in traces),
+    )
+
+
+def replacements(
+    terms: Sequence[Obligation],
+    template: Replaced,
+    keys: Callable[[str], tuple[str, ...]],
+    lists: Collection[tuple[str, str]],
+) -> list[Replaced]:
+    """The strictest replacement of each column under some obligations. `keys` gives the ids for a kind of key."""
+    by_column: dict[str, Replaced] = {}
+    for term in (term for code in reversed(REPLACEMENTS) for term in terms if term.code == code):
+        kind = str(term.parameters.get("key", OWN)) if term.code == PSEUDONYM else ""
+        for column in (name.casefold() for name in columns_of(term.parameters)):
+            applied = tuple(sorted(name for name, tested in lists if tested == column))
+            ids = keys(kind) if kind else ()
+            if ids or not kind:
+                by_column[column] = replace(
+                    template, code=term.code, column=column, kind=kind, keys=ids, lists=applied
+                )
+    return list(by_column.values())
+
+
+class Tracer:
+    """Reads the lineage of versions for one request. Only complete traces are shared with later requests."""
+
+    def __init__(self, core: CoalitionCore) -> None:
+        self._kept = _KEPT.setdefault(core.coalitions, {})
+        self._partial: dict[bytes, Trace] = {}
+        if len(self._kept) > TRACES_KEPT_MAX:
+            self._kept.clear()
+
+    def inputs(self, read: Iterable[HeldVersion], terms: Iterable[Obligation]) -> list[Input]:
+        """Some versions as inputs. The lists of the obligations give no values to a table, and are left out."""
+        lists = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
+        tables = (
+            Input(
+                named_here(coalition, version.body.asset),
+                columns_in(version.body.content.columns),
+                self.trace(coalition, version),
+                version.body.subjects is not None,
+            )
+            for coalition, version in read
+            if all(asset_id(coalition, name) != version.body.asset for name in lists)
+        )
+        return list(dict.fromkeys(tables))
+
+    def trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
+        """The trace of a version. If records are missing, it is cached only for this request: they may yet arrive."""
+        # A table that is made from itself has a lineage that is too deep for recursion.
+        pending = [((core, version), False)]
+        while pending:
+            (coalition, ancestor), has_traced_inputs = pending.pop()
+            if has_traced_inputs:
+                trace = self._compute_trace(coalition, ancestor)
+                (self._kept if trace.is_whole else self._partial)[ancestor.id] = trace
+            elif ancestor.id not in self._kept and ancestor.id not in self._partial:
+                self._partial[ancestor.id] = Trace(is_whole=False)
+                pending.append(((coalition, ancestor), True))
+                pending += [(source, False) for source in read_for(coalition, ancestor)[0]]
+        return self._kept.get(version.id) or self._partial[version.id]
+
+    def _compute_trace(self, core: CoalitionCore, version: VerifiedRecord[Actuation]) -> Trace:
+        """Find a version's masked columns from its inputs and its permit. Older rows void the inputs' lists.
+
+        The version is `probed`, so closed to queries, if an agent's values got pseudonyms or were looked up in a list
+        that its extracts had not met. So is a version whose pseudonyms an agent's list filters, or with a probed input.
+        """
+        read, is_whole = read_for(core, version)
+        terms, name = obligations_of(core, version), named_here(core, version.body.asset)
+        intent, state = core.holdings.get(version.body.intent, Intent), version.header.governance
+        realm = PRODUCTION if version.header.realm in APART else version.header.realm
+        template = Replaced(
+            FIXED, name, "", version.member, state.purpose if state is not None else "", realm
+        )
+        is_own = version.member == core.identity.member
+        lists = lists_applied(core, terms, read) if is_own else set[tuple[str, str]]()
+        keys = tuple(key for key in version.body.pseudonym_keys if ":" not in key)
+        inputs, content = self.inputs(read, terms), version.body.content
+        may_have_older_rows = content.bound_by == "nothing" or content.media_type.endswith(OLDER_ROWS)
+        if may_have_older_rows:
+            inputs = [_forget_lists(table) for table in inputs]
+        new = replacements(terms, template, lambda _: keys, lists)
+        trace = made_from(inputs, columns_in(content.columns), new)
+        trace = replace(trace, is_whole=trace.is_whole and is_whole and intent is not None)
+        if intent is not None and intent.body.run.orchestrator == ORCHESTRATOR:
+            met = _lists_of_extracts(core, version, {source.body.asset for _, source in read})
+            replaced = _with_extracts(
+                trace.replaced, version, replace(template, lists=tuple(sorted(met or ())))
+            )
+            # The request is kept with its version only after the version is recorded.
+            is_whole = trace.is_whole and (met is not None or not is_own)
+            trace = Trace(replaced, name, trace.probed, frozenset(met or ()), is_whole)
+        has_lists = any(term.code in LISTS for term in terms)
+        extracts_met_lists = bool(lists) and {term for term, _ in lists} <= trace.lists
+        is_looked_up = has_lists and not extracts_met_lists
+        probes_agent_values = trace.by_agent and (keys or is_looked_up)
+        if probes_agent_values or self.chosen_list(read, terms, trace):
+            return replace(trace, probed=name)
+        return trace
+
+    def chosen_list(self, read: Iterable[HeldVersion], terms: Sequence[Obligation], table: Trace) -> str:
+        """The name of a list whose entries an agent has chosen, if it filters a table with pseudonyms; otherwise empty.
+
+        The agent could see which pseudonyms the list removes, and so learn who is behind them.
+        """
+        names = [str(term.parameters.get("list")) for term in terms if term.code in LISTS]
+        codes = {term.code for term in terms} | {replaced.code for replaced in table.replaced}
+        if PSEUDONYM not in codes or not names:
+            return ""
+        for coalition, version in read:
+            is_list = any(asset_id(coalition, name) == version.body.asset for name in names)
+            if is_list and self.trace(coalition, version).by_agent:
+                return named_here(coalition, version.body.asset)
+        return ""
+
+
+def _forget_lists(table: Input) -> Input:
+    """An input as it counts for a version with older rows, which may not have met the input's lists."""
+    return replace(table, trace=replace(table.trace, replaced=frozenset(without_lists(table.trace.replaced))))
+
+
+def _with_extracts(
+    in_table: frozenset[Replaced], version: VerifiedRecord[Actuation], template: Replaced
+) -> frozenset[Replaced]:
+    """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
+    for kind, _, key in (
+        key_name.partition(":") for key_name in version.body.pseudonym_keys if ":" in key_name
+    ):
+        new = replace(template, code=PSEUDONYM, kind=kind, keys=(key,))
+        same_kind = {old for old in in_table if old.code == PSEUDONYM and old.kind == kind and old.column}
+        replaced_again = {
+            replaced for old in same_kind for replaced in after({old}, replace(new, column=old.column))
+        }
+        in_table = in_table - same_kind | (replaced_again or {new})
+    return in_table
+
+
+def _lists_of_extracts(
+    core: CoalitionCore, version: VerifiedRecord[Actuation], tables: Collection[str]
+) -> set[str] | None:
+    """The lists that were applied to the extracts behind an agent's version; None if this node does not know."""
+    started, requests = core.holdings.get(version.body.start, Start), core.coalitions.agent_requests
+    is_own = started is not None and version.member == core.identity.member
+    request = requests.get(started.body.run.run) if started and requests and is_own else None
+    if request is None or not request.version or not request.intents:
+        return None
+    intent_id = bytes.fromhex(request.intents[0])
+    core = core.coalitions.holder(intent_id, core)
+    extracts = outputs_of(core, intent_id)
+    claimed = dict(_obligations_in_all_permits(core, intent_id, extracts))
+    return lists_met(
+        [
+            (output.columns, lists_applied(core, claimed.get(asset, ()), list(output.read.values())))
+            for asset, output in extracts.items()
+            if source_of(asset) in tables
+        ]
+    )
+
+
+def _obligations_in_all_permits(
+    core: CoalitionCore, intent_id: bytes, outputs: Mapping[str, StepOutput]
+) -> Iterator[tuple[str, list[Obligation]]]:
+    """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
+    for coalition, linked_id in together(core, intent_id):
+        intent = coalition.holdings.get(linked_id, Intent)
+        permits = only(Permit, coalition.holdings.about(linked_id))
+        if intent is None or not permits:
+            continue
+        classes = [permitted_classes(intent.body, permit.body.claims) for permit in permits]
+        claimed = [
+            {output.group.asset: output.claim.obligations for output in of_permit} for of_permit in classes
+        ]
+        for asset in outputs:
+            first, *others = (of_permit.get(asset, ()) for of_permit in claimed)
+            if always := [term for term in first if all(term in other for other in others)]:
+                yield asset, always

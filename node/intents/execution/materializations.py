@@ -1,0 +1,617 @@
+"""Checks a finished output against its permit, and records it as a version or as discarded in each coalition.
+
+The bridge hashes, and the node checks the permit. All coalitions check a request before the first one writes. The first
+is one with partners if there is any, and the bridge gets its ids and its sidecars. If the node stops between two
+stores, `comity.node.maintenance.coalition_store_repair` writes the missing records at its next start.
+
+Spec: docs/spec/crossing.md section 4.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.evaluation.claims import PermittedItem, permitted_classes, permitted_items
+from comity.attestation.evaluation.inherited_classes import labels_of
+from comity.attestation.evaluation.lineage import state_after
+from comity.node.access_checks.authorization import clear
+from comity.node.access_checks.request import HeldPermit, Request
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import (
+    STARTED_TOGETHER_MAX,
+    ActuationAnswer,
+    ActuationForm,
+    DiscardAnswer,
+    DiscardForm,
+)
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.permit_use import (
+    promoted_partitions,
+    require_free_slot,
+    require_within,
+)
+from comity.node.derived_state.salting import PermittedIntent, hides_discarded, needs_salt
+from comity.node.derived_state.sealing import inputs_permitted, is_sealed, sealed_outputs
+from comity.node.derived_state.versions import verdicts_on, work_on
+from comity.node.derived_state.withheld_columns import names_on_record
+from comity.node.intents.deciding.decisions import LinkedIntents, deciders_of
+from comity.node.intents.execution.sidecars import sidecar_for
+from comity.node.intents.execution.verifications import verification_of
+from comity.node.messages.coded_reasons import cause_of
+from comity.node.messages.validation_errors import misfit
+from comity.node.store.rows import Withheld
+from comity.protocol.bodies.execution import Actuation, Content, Intent, Metering, Permit, SharedFile, Start
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.decision_inputs.column_classes import column_key
+from comity.protocol.decision_inputs.editions import Edition, excess
+from comity.protocol.decision_inputs.execution_modes import way_in
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.errors import DecodeError, LocalProtocolError
+from comity.protocol.exchange.sealing import SECRET_ID_BYTES, salt_of
+from comity.protocol.exchange.sealing import salted as salted_digest
+from comity.protocol.limits import COLUMNS_MAX
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.name_escaping import column_as_written, column_spelled
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+
+CHECKS_MAX: Final = 64
+"""Reasons that one verification names, as its form has it."""
+SIDECARS_CHARS: Final = 4 * 1_048_576
+"""Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
+
+
+class _Work(NamedTuple):
+    asset: str
+    start: VerifiedRecord[Start]
+    permit: VerifiedRecord[Permit]
+    intent: VerifiedRecord[Intent]
+
+
+def actuate(core: CoalitionCore, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
+    """Record the output of a start as a promoted version, and answer with the sidecar to store beside it.
+
+    Every deciding coalition must accept the version before any records it. Its permit must cover it and be unused for
+    the partition, but may have expired. The versions in `also` follow until one is refused or the answer is full.
+    Send the next version again to learn why. A wrong seal or a missing salt in any version refuses the whole request.
+
+    Args:
+        repeats: whether the request may have been answered before. If a version was recorded under its start then, the
+            record is the answer again.
+
+    Raises:
+        Refused: `form_invalid`, `salt_needed`; for the first version, as `_recordable` and `_sign_actuation`.
+    """
+    if len(form.also) > STARTED_TOGETHER_MAX:
+        raise Refused(
+            "form_invalid", f"The request field `also` can have at most {STARTED_TOGETHER_MAX} versions.", 422
+        )
+    requested = (form, *form.also)
+    for output in requested:
+        _require_seal_of_start(output)
+    (first, first_intent), *others = _deciders(core, form)
+    forms = [
+        replace(output, intent=first_intent.hex()) if output.intent == form.intent else output
+        for output in requested
+    ]
+    twins: dict[CoalitionCore, list[ActuationForm]] = {}
+    for coalition, intent in others:
+        starts = _twin_starts(coalition, intent, first, form)
+        twins[coalition] = [
+            replace(output, intent=intent.hex(), start=_start_of(starts, output.partition))
+            for output in forms
+        ]
+    first_forms = {first: forms[0]} | {coalition: outputs[0] for coalition, outputs in twins.items()}
+    _require_salt(first_forms, forms, repeats=repeats)
+    counts = (_count_recordable(coalition, outputs, repeats=repeats) for coalition, outputs in twins.items())
+    answers = _record_in_coalition(first, forms[: min(counts, default=len(forms))], repeats=repeats)
+    for coalition, outputs in twins.items():
+        remaining = outputs[: len(answers)]
+        while remaining:
+            recorded = _record_in_coalition(coalition, remaining, repeats=repeats)
+            del remaining[: len(recorded)]
+    return replace(answers[0], also=answers[1:])
+
+
+def _require_seal_of_start(form: ActuationForm) -> None:
+    """Refuse a seal with another version's salt: a permit to read this version would get the other version's key."""
+    if form.seal and form.seal[SECRET_ID_BYTES:] != salt_of(id_in_form(form.start, "start"), form.partition):
+        raise Refused(
+            "form_invalid",
+            "The request field `seal` does not match the seal that was issued when the step started. The"
+            " seal identifies the version's encryption key.",
+            422,
+        )
+
+
+def _step_of(forms: Mapping[CoalitionCore, ActuationForm | DiscardForm]) -> tuple[list[PermittedIntent], str]:
+    work_in = {coalition: _work_of(coalition, form) for coalition, form in forms.items()}
+    step = [(coalition, work.intent, work.permit) for coalition, work in work_in.items()]
+    return step, next(iter(work_in.values())).asset
+
+
+def _require_salt(
+    first_forms: Mapping[CoalitionCore, ActuationForm], forms: Sequence[ActuationForm], *, repeats: bool
+) -> None:
+    """Refuse new versions of one asset if a digest lacks a required salt: members could confirm a guess at the content.
+
+    A salt is required if the asset is sealed, or if partners get it only after an approval of each version. Versions
+    that no digest binds pass, and so does a mere retry. `first_forms` has the first version's form in each coalition.
+    """
+    if all(form.salted or form.bound_by == "nothing" for form in forms):
+        return
+    step, asset = _step_of(first_forms)
+    if not needs_salt(step, asset):
+        return
+    # Other reasons come first, and a request may have been answered before the rule held.
+    first_coalition, _, _ = step[0]
+    candidates = _recordable(first_coalition, forms, repeats=repeats)
+    if any(candidate.recorded is None for candidate in candidates):
+        raise Refused(
+            "salt_needed",
+            f"{asset} is sealed or covered by each_version, but its digest is not salted, so other members"
+            " could use the digest to confirm a guess about its content. (The each_version policy setting"
+            " requires approval of every exported version.)",
+            hint=(
+                "Make sure that the step returns a table, upgrade Comity in the step's environment, and run"
+                " the step again."
+            ),
+        )
+
+
+def _deciders(core: CoalitionCore, form: ActuationForm | DiscardForm) -> LinkedIntents:
+    return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
+
+
+def _twin_starts(
+    core: CoalitionCore, intent: bytes, first: CoalitionCore, form: ActuationForm | DiscardForm
+) -> list[VerifiedRecord[Start]]:
+    """The starts under an intent with the same asset and run as the form's start in `first`. The newest comes first."""
+    first_start = first.holdings.get(id_in_form(form.start, "start"), Start)
+    if first_start is None:
+        raise Refused(
+            "start_unknown",
+            "This intent has no start record with that ID. The node creates a start record when a step"
+            " begins work on an output.",
+            404,
+        )
+    starts = only(Start, reversed(work_on(core, intent)))
+    wanted = (first_start.body.asset, first_start.body.run.run)
+    return [start for start in starts if (start.body.asset, start.body.run.run) == wanted]
+
+
+def _start_of(starts: Sequence[VerifiedRecord[Start]], partition: str) -> str:
+    """The id of the newest start of a partition; an id that no record has if there is none."""
+    return next((start.id for start in starts if start.body.covers(partition)), bytes(32)).hex()
+
+
+def _record_in_coalition(
+    core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool
+) -> list[ActuationAnswer]:
+    """Record versions until one is refused or their sidecars exceed `SIDECARS_CHARS`. Raises only for the first.
+
+    A version with another asset or permit also ends the list. A new version needs its start, a free slot, and content
+    within a permit that is unused for the partition. The permit may have expired, but no record may speak against it.
+    """
+    candidates = _recordable(core, forms, repeats=repeats)
+    answers: list[ActuationAnswer] = []
+    size = longest = 0
+    with core.store.batch(durable=True):
+        while len(answers) < len(candidates) and size <= SIDECARS_CHARS:
+            # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
+            room = 1 + (SIDECARS_CHARS - size) // longest if longest else 1
+            batch = candidates[len(answers) :][:room]
+            try:
+                promoted = _promote(core, batch)
+            except Refused:
+                if answers:
+                    break
+                raise
+            answers += promoted
+            size += sum(len(answer.sidecar) for answer in promoted)
+            longest = max(longest, *(len(answer.sidecar) for answer in promoted))
+            if len(promoted) < len(batch):
+                break
+    core.tell_news()
+    return answers
+
+
+def _count_recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
+    """Count the versions before the first that would be refused, and store nothing. Raises if there are none."""
+    candidates = _recordable(core, forms, repeats=repeats)
+    for count, candidate in enumerate(candidates):
+        try:
+            _sign_actuation(core, candidate, "promoted")
+        except Refused:
+            if count:
+                return count
+            raise
+    return len(candidates)
+
+
+def record_twins(core: CoalitionCore, forms: Sequence[ActuationForm]) -> None:
+    """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
+
+    Raises:
+        Refused: `start_unknown`, or the content is not permitted.
+    """
+    with core.store.batch(durable=True):
+        _promote(core, [_Candidate(form, _work_of(core, form)) for form in forms])
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """A version to record. `recorded` is its record from an earlier, equal request."""
+
+    form: ActuationForm
+    work: _Work
+    recorded: VerifiedRecord[Actuation] | None = None
+
+
+def _recordable(core: CoalitionCore, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Candidate]:
+    """The versions of a request, up to the first that is refused or has another asset or permit. Nothing is stored.
+
+    Dry runs and, from the third edition, extracts are refused. With `repeats`, an equal version on record under the
+    same start passes. A new version needs its start, and a seal if policy asks for one. Neither this permit nor another
+    intent may have filled its partition. No later record may speak against the permit, but it may have expired.
+
+    Raises:
+        Refused: only for the first version: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`,
+            `store_not_sealing`, or as `clear`, such as `adverse_held`.
+    """
+    asset, _, permit, intent = _work_of(core, forms[0])
+    if way_in(intent.header.realm) == "dry_run":
+        raise Refused(
+            "not_permitted", "A dry run cannot commit a version. Its output is verified and then discarded."
+        )
+    if source_of(asset) and core.holdings.edition >= Edition.THIRD:
+        raise Refused(
+            "not_permitted", f"{asset} is a temporary query extract and cannot be recorded as a version."
+        )
+    needs_seal = any(output.group.asset == asset for output in sealed_outputs(core, intent.body, permit.body))
+    under_permit = core.holdings.under(permit.id)
+    filled = promoted_partitions(under_permit, permit.id, asset)
+    promoted = _own_actuations(core, under_permit, "promoted") if repeats else ()
+    by_start = {(record.body.start, record.body.partition): record for record in promoted}
+    candidates: list[_Candidate] = []
+    # No record of others arrives during this call, so one clearance serves all versions.
+    is_cleared = False
+    for form in forms:
+        try:
+            work = _work_of(core, form)
+            if (work.asset, work.permit.id) != (asset, permit.id):
+                break
+            recorded = by_start.get((work.start.id, form.partition))
+            if recorded is None or not _is_same_version(form, recorded.body):
+                recorded = None
+                if form.partition in filled:
+                    raise Refused("permit_used", "This permit was already used to write this output.")
+                require_free_slot(core, intent, asset, form.partition)
+                if needs_seal and not form.seal:
+                    raise Refused(
+                        "store_not_sealing",
+                        f"The policy requires {asset} to be sealed, but this version is unencrypted.",
+                    )
+                if not is_cleared:
+                    clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
+                    is_cleared = True
+        except Refused:
+            if candidates:
+                break
+            raise
+        candidates.append(_Candidate(form, work, recorded))
+        filled.add(form.partition)
+    return candidates
+
+
+def _own_actuations(
+    core: CoalitionCore, records: Iterable[AnyRecord], outcome: str
+) -> list[VerifiedRecord[Actuation]]:
+    own = (version for version in only(Actuation, records) if version.member == core.identity.member)
+    return [version for version in own if version.header.outcome == outcome]
+
+
+def _is_same_version(form: ActuationForm | DiscardForm, version: Actuation) -> bool:
+    content = version.content
+    return (version.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
+
+
+def _promote(core: CoalitionCore, candidates: Sequence[_Candidate]) -> list[ActuationAnswer]:
+    """Record versions, up to the first whose content is not permitted. Everything else was checked before.
+
+    The node also notes what was withheld, but keeps no values of data that are sealed or made from sealed data.
+
+    Raises:
+        Refused: as `_sign_actuation`, only for the first version; `actuation_unwritable` if any record is rejected.
+    """
+    ids: list[bytes] = []
+    written: list[SignedRecord] = []
+    for candidate in candidates:
+        if candidate.recorded is not None:
+            ids.append(candidate.recorded.id)
+            continue
+        try:
+            record = _sign_actuation(core, candidate, "promoted")
+        except Refused:
+            if ids:
+                break
+            raise
+        ids.append(record.id)
+        written.append(record)
+    rejected = core.admit(written, own=True, durable=True, tell=False).rejected
+    if rejected:
+        raise Refused("actuation_unwritable", misfit(rejected[0][1]), 422)
+    core.store.save_withheld(
+        Withheld(
+            intent=candidate.work.intent.id,
+            asset=candidate.work.asset,
+            obligation=entry.obligation,
+            column=entry.column,
+            rows=entry.rows,
+            values=() if entry.values and _has_sealed_data(core, candidate) else tuple(entry.values),
+            partition=candidate.form.partition,
+        )
+        for candidate in candidates[: len(ids)]
+        if candidate.recorded is None
+        for entry in candidate.form.withheld
+    )
+    return [
+        ActuationAnswer(actuation=version_id.hex(), sidecar=sidecar_for(core, version_id, own=True))
+        for version_id in ids
+    ]
+
+
+def _has_sealed_data(core: CoalitionCore, candidate: _Candidate) -> bool:
+    asset, _, permit, intent = candidate.work
+    classes = permitted_classes(intent.body, permit.body.claims)
+    inputs = inputs_permitted(core, intent, (output for output in classes if output.group.asset == asset))
+    return bool(candidate.form.seal) or any(is_sealed(coalition, version) for coalition, version in inputs)
+
+
+def discard(core: CoalitionCore, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
+    """Record in each deciding coalition what was staged under a start, and why it is not promoted. Nobody may read it.
+
+    The permit must list the partition and have no promoted version of it, but need not be in force. If the output or
+    an input of the step has salted digests, this digest is salted too, so that members cannot confirm a guess.
+
+    Args:
+        repeats: whether the request may have been answered before. The records of that answer are the answer again.
+
+    Raises:
+        Refused: `start_unknown`, `not_permitted`, `permit_used`, `actuation_unwritable`, `governance_missing`.
+    """
+    (first, first_intent), *others = _deciders(core, form)
+    forms = {first: replace(form, intent=first_intent.hex())}
+    for coalition, intent in others:
+        start_id = _start_of(_twin_starts(coalition, intent, first, form), form.partition)
+        forms[coalition] = replace(form, intent=intent.hex(), start=start_id)
+    if salted := hides_discarded(*_step_of(forms)):
+        # Nobody needs this salt again. It is derived, so that a repeated request gets the same records.
+        salt = hmac.digest(
+            first.identity.author.salt_key, encode(["discard", form.start, form.partition]), "sha256"
+        )
+        digest = salted_digest(id_in_form(form.digest, "digest").hex(), salt)
+        forms = {coalition: replace(request, digest=digest) for coalition, request in forms.items()}
+    records = {
+        coalition: _discard_records(coalition, request, repeats=repeats, salted=salted)
+        for coalition, request in forms.items()
+    }
+    answers = [_store_discard(coalition, *signed) for coalition, signed in records.items()]
+    return answers[0]
+
+
+def discard_twin(core: CoalitionCore, form: DiscardForm, *, salted: bool) -> None:
+    """Record in one coalition a discard that another one has recorded. Raises: Refused: as `discard`."""
+    _store_discard(core, *_discard_records(core, form, repeats=False, salted=salted))
+
+
+def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: SignedRecord) -> DiscardAnswer:
+    admission = core.admit([staged, verification], own=True, durable=True)
+    if admission.rejected:
+        raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
+    return DiscardAnswer(actuation=staged.id.hex(), verification=verification.id.hex())
+
+
+def _discard_records(
+    core: CoalitionCore, form: DiscardForm, *, repeats: bool, salted: bool
+) -> tuple[SignedRecord, SignedRecord]:
+    """Sign a staged version and the verdict on it, and store neither. With `repeats`, an earlier pair is reused.
+
+    Raises:
+        Refused: as `discard`; `permit_used` if the partition was promoted under this permit, even on a retry.
+    """
+    asset, started, permit, _ = work = _work_of(core, form)
+    if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
+        raise Refused("permit_used", "This permit was already used to write this output.")
+    if repeats:
+        for version in _own_actuations(core, core.holdings.under(permit.id), "staged"):
+            if version.body.start != started.id or not _is_same_version(form, version.body):
+                continue
+            if verdicts := verdicts_on(core, version):
+                return version.record, verdicts[0].record
+    content = ActuationForm(
+        form.intent,
+        form.start,
+        form.asset,
+        form.digest,
+        form.size,
+        form.media_type,
+        form.partition,
+        form.rows,
+        salted=salted,
+    )
+    staged = _sign_actuation(core, _Candidate(content, work), "staged")
+    checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
+    try:
+        return staged, verification_of(core, staged, checks, "passed" if form.passed else "failed")
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("actuation_unwritable", misfit(exc), 422) from exc
+
+
+def _work_of(core: CoalitionCore, form: ActuationForm | DiscardForm) -> _Work:
+    """Look up a form's start. Refuse with `start_unknown` unless it is for the form's intent, asset and partition."""
+    intent_id = id_in_form(form.intent, "intent")
+    asset = asset_id(core, form.asset)
+    started = core.holdings.get(id_in_form(form.start, "start"), Start)
+    if started is None or started.body.intent != intent_id:
+        raise Refused(
+            "start_unknown",
+            "This intent has no start record with that ID. The node creates a start record when a step"
+            " begins work on an output.",
+            404,
+        )
+    permit = core.holdings.get(started.body.permit, Permit)
+    intent = core.holdings.get(intent_id, Intent)
+    if permit is None or intent is None or started.body.asset != asset:
+        raise Refused(
+            "start_unknown",
+            "The start record is for a different asset. A step can record only the output that it told the"
+            " node it was starting.",
+            409,
+        )
+    if not started.body.covers(form.partition):
+        raise Refused(
+            "start_unknown",
+            "The start record is for a different partition. A step can record only the partitions that it"
+            " told the node it was starting.",
+            409,
+        )
+    return _Work(asset, started, permit, intent)
+
+
+def _sign_actuation(core: CoalitionCore, candidate: _Candidate, outcome: str) -> SignedRecord:
+    """Sign the record of a version, without storing it. Only promoted content has to be within the permit.
+
+    Raises:
+        Refused: `not_permitted`: the permit omits the partition. `actuation_unwritable`: the record is too large or
+            malformed. Only if promoted: `column_not_permitted`, `output_unsigned` (the attested process has not
+            signed it), `older_rows_classed` (rows of earlier runs would lose a data class).
+    """
+    form, (asset, started, permit, intent) = candidate.form, candidate.work
+    permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
+    if permitted is None:
+        raise Refused("not_permitted", f"The permit does not cover {asset} {form.partition}".rstrip() + ".")
+    slot, claim = permitted.item, permitted.claim
+    body = Actuation(
+        salt=NO_SALT,
+        intent=intent.id,
+        permit=permit.id,
+        start=started.id,
+        asset=asset,
+        generation=slot.generation,
+        attempt=started.body.attempt,
+        content=Content(
+            digest=id_in_form(form.digest, "digest"),
+            size=form.size,
+            media_type=form.media_type,
+            rows=form.rows,
+            columns=tuple(map(column_spelled, form.columns)),
+            bound_by=_bound_by(core, form),
+            salted=form.salted,
+        ),
+        metering=Metering(
+            authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
+        ),
+        inputs=tuple(sorted({*permitted.inputs(), *_parent_versions(core, permit.id, permitted)})),
+        partition=form.partition,
+        previous=slot.previous,
+        subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
+        pseudonym_keys=tuple(form.pseudonym_keys),
+        signature=form.signature if claim.state.context_key else b"",
+        seal=form.seal or None,
+    )
+    if form.shared_digest and not claim.state.context_key:
+        # An attested process signs only the content, and a reader must get nothing else under its tier.
+        shared = SharedFile(id_in_form(form.shared_digest, "shared_digest"), form.shared_size)
+        body = msgspec.structs.replace(body, shared=shared)
+    if outcome == "promoted":
+        require_within(body, permitted)
+        body = _with_withheld_columns(core, body, permitted, form.columns_withheld)
+        _require_classes_kept(core, body, permitted, form.older_columns)
+    if (exceeded := excess(body, core.holdings.edition)) is not None:
+        message = (
+            f"The record exceeds the coalition's limits: `{exceeded.what}` is {exceeded.count}, but the"
+            f" maximum is {exceeded.most}."
+        )
+        raise Refused("actuation_unwritable", message, 422)
+    try:
+        return core.identity.author.write(
+            "actuation",
+            body,
+            core.clock.now(),
+            subject=(permit.id,),
+            outcome=outcome,
+            realm=claim.state.realm,
+            governance=state_after(claim),
+        )
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
+
+
+def _with_withheld_columns(
+    core: CoalitionCore, body: Actuation, permitted: PermittedItem, withheld: Sequence[str] | None
+) -> Actuation:
+    """A record that also says which columns the step's table had, if a restricted step has reported that."""
+    if withheld is None or core.holdings.edition < Edition.SIXTH:
+        return body
+    if not withheld and permitted.claim.mode is Mode.EXECUTE:
+        return body
+    returned = len(body.content.columns) + len(withheld)
+    if not body.content.columns or returned > COLUMNS_MAX:
+        return body
+    names = names_on_record(core, permitted, body.inputs, withheld)
+    return msgspec.structs.replace(body, returned=returned, withheld=names)
+
+
+def _require_classes_kept(
+    core: CoalitionCore, body: Actuation, permitted: PermittedItem, older: Sequence[str]
+) -> None:
+    """Refuse a version if a column that keeps rows of earlier runs (`older`) loses a class of the previous version.
+
+    Those rows would escape the class's rules. Columns that the policy lists are exempt: the policy sets their classes.
+    """
+    before = core.holdings.get(body.previous if older else None, Actuation)
+    governance = core.holdings.governance()
+    if before is None or before.header.governance is None or governance is None:
+        return
+    listed = {column_key(column.name) for rule in governance.rules_for(body.asset) for column in rule.columns}
+    names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
+    new_labels = labels_of(governance, permitted.claim.state.column_classes, names, of=body.asset)
+    old_labels = labels_of(governance, before.header.governance.column_classes, names, of=body.asset)
+    for name, labels in old_labels.items():
+        lost = {data_class for data_class, _ in labels} - {data_class for data_class, _ in new_labels[name]}
+        if lost:
+            text = (
+                f"The column {column_as_written(name)!r} still contains values of the class {min(lost)} from"
+                " earlier runs."
+            )
+            hint = (
+                "Delete the older rows, or declare the column with that class in the asset definition or"
+                " the policy."
+            )
+            raise Refused("older_rows_classed", text, hint=hint)
+
+
+def _parent_versions(core: CoalitionCore, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
+    parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
+    if not parents:
+        return
+    for version in only(Actuation, core.holdings.under(permit)):
+        partition_fits = not partition or version.body.partition in ("", partition)
+        if version.body.asset in parents and partition_fits and version.header.outcome == "promoted":
+            yield version.id
+
+
+def _bound_by(core: CoalitionCore, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
+    """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
+    if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
+        return None
+    return form.bound_by or None

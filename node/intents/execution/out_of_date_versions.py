@@ -1,0 +1,138 @@
+"""Tells stores which own versions are out of date, and records what they have deleted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from comity.attestation.evaluation.adverse import says_out_of_date
+from comity.attestation.state_machines.deletions import EXCHANGE, deletion, deletions
+from comity.attestation.state_machines.invalidation import out_of_date
+from comity.attestation.state_machines.releases import recipients
+from comity.node.client.governance_schemas import DeletionAnswer, DeletionForm, OldVersion
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import governs
+from comity.node.derived_state.versions import held_version, was_in_audit_mode, with_twins
+from comity.protocol.bodies.execution import Observation, Verification
+from comity.protocol.serialization.verified import AnyRecord
+
+PAGE: Final = 200
+"""Versions of one answer: some tenths of a second of the worker's thread."""
+DELETIONS_MAX: Final = 8
+"""Records about one version and place. Files can come back from a backup, but all members keep each record for ever."""
+MISSING_S: Final = 10.0
+"""How long versions of partners are fetched at a time. The rest comes a minute later."""
+
+_WITHOUT_COPIES: Final = WeakKeyDictionary[CoalitionCore, set[bytes]]()
+"""Versions of partners, and own ones that are out of date and were never copied. Sensors ask twice a minute."""
+
+
+def old_versions(core: CoalitionCore, place: str, after: str) -> Iterator[list[OldVersion] | None]:
+    """A page of the own versions that are out of date, by id. Yields None so that other work gets its turn.
+
+    For the exchange, these are only the versions that may have a copy whose deletion is not on record.
+    """
+    page: list[OldVersion] = []
+    coalition_of = {
+        version_id: coalition
+        for coalition in core.coalitions
+        for report in _out_of_date_reports(coalition)
+        for version_id in report.header.subject
+        if place != EXCHANGE or version_id not in _WITHOUT_COPIES.get(coalition, ())
+    }
+    remaining = sorted(version_id for version_id in coalition_of if version_id.hex() > after)
+    for number, version_id in enumerate(remaining, 1):
+        if old := old_version(coalition_of[version_id], version_id, place):
+            page.append(old)
+        if len(page) == PAGE:
+            break
+        if number % PAGE == 0:
+            yield None
+    yield page
+
+
+def _out_of_date_reports(core: CoalitionCore) -> Iterator[AnyRecord]:
+    reports = (*core.holdings.every(Verification), *core.holdings.every(Observation))
+    return (report for report in reports if says_out_of_date(report.body))
+
+
+def last_withdrawal(core: CoalitionCore) -> int:
+    """When a version last went out of date in any coalition of the node; 0 if none has."""
+    times = (report.header.at for coalition in core.coalitions for report in _out_of_date_reports(coalition))
+    return max((at for at in times if at <= core.clock.now()), default=0)
+
+
+def marked_and_missing(core: CoalitionCore, present: set[bytes]) -> tuple[bytes, ...]:
+    """The versions that partners have marked as out of date, and that this node lacks. Adds the others to `present`."""
+    marks = (mark for mark in core.holdings.every(Observation) if mark.member != core.identity.member)
+    marked = {
+        version_id for mark in marks if says_out_of_date(mark.body) for version_id in mark.header.subject
+    }
+    present.update(version_id for version_id in marked - present if core.holdings.get(version_id) is not None)
+    return tuple(sorted(marked - present))
+
+
+def old_version(core: CoalitionCore, version_id: bytes, place: str) -> OldVersion | None:
+    """Describe an own version that is out of date, for a store that may have to delete it; None for any other.
+
+    For the exchange it is also None if the node knows that it made no copy, or if the copy's deletion is on record.
+    """
+    is_deleted = bool(deletions(core.holdings, version_id, core.identity.member, place))
+    if is_deleted and place == EXCHANGE:
+        return None
+    if not out_of_date(core.holdings, version_id, core.clock.now()):
+        return None
+    version = held_version(core, version_id)
+    body, is_own = version.body, version.member == core.identity.member
+    twins = with_twins(core, version) if is_own else ()
+    in_exchanges = (recipients(holder.holdings, twin, in_exchange=True) for holder, twin in twins)
+    copied = tuple(sorted(set[str]().union(*in_exchanges)))
+    # A restore may have lost the record of a copy.
+    is_restored = any(not restore.predates(version.record) for restore in core.restored.read())
+    may_have_copy = bool(copied) or is_restored
+    if not is_own or (place == EXCHANGE and not may_have_copy):
+        _WITHOUT_COPIES.setdefault(core, set()).add(version_id)
+        return None
+    is_governed = any(governs(coalition, body.asset) for coalition in core.coalitions.present())
+    may_be_replaced = place != EXCHANGE and (not is_governed or was_in_audit_mode(core, version))
+    digest = body.content.digest.hex()
+    return OldVersion(
+        body.asset,
+        body.partition,
+        body.generation,
+        version_id.hex(),
+        digest,
+        is_deleted,
+        may_be_replaced,
+        copied,
+        body.content.media_type,
+    )
+
+
+def record_deletion(core: CoalitionCore, form: DeletionForm) -> DeletionAnswer:
+    """Sign a deletion in each coalition of a version: once for a place, or up to `DELETIONS_MAX` times if files went.
+
+    Raises:
+        Refused: `not_found`; `form_invalid`: the version is a partner's, or is not out of date.
+    """
+    version_id, now = id_in_form(form.actuation, "actuation"), core.clock.now()
+    core = core.coalitions.holder(version_id, core)
+    version = held_version(core, version_id)
+    if version.member != core.identity.member or not out_of_date(core.holdings, version_id, now):
+        raise Refused(
+            "form_invalid",
+            "Cannot record the deletion. The request field `actuation` must be an out-of-date version"
+            " written by your organization.",
+            422,
+        )
+    signed: list[str] = []
+    records_max = DELETIONS_MAX if form.files else 1
+    # The version that stores ask about comes last, so that they ask again if the node stops in between.
+    for coalition, twin in (*core.coalitions.twins(core, version), (core, version)):
+        if len(deletions(coalition.holdings, twin.id, twin.member, form.place)) < records_max:
+            record = deletion(coalition.identity.author, twin.id, form.place, form.files, now)
+            coalition.publish([record])
+            signed.append(record.id.hex())
+    return DeletionAnswer(signed)

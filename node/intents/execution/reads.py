@@ -1,0 +1,289 @@
+"""Verifies an input's digest, which the step computes, against its record and lineage, and explains a mismatch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Literal
+
+from comity.attestation.state_machines.invalidation import taken_back
+from comity.node.access_checks.authorization import Cleared, NotCleared, clear, unmet_by
+from comity.node.access_checks.request import Request
+from comity.node.client.problems import id_in_form
+from comity.node.client.step_schemas import ReadAnswer, ReadForm, TermForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.covered_assets import OUT
+from comity.node.core.crossings import crossed_by, together
+from comity.node.core.heads import newest_heads, standing_heads
+from comity.node.derived_state.assets import asset_id, governs
+from comity.node.derived_state.automation_credentials import usual_realm
+from comity.node.derived_state.shares import file_type_of
+from comity.node.derived_state.versions import run_behind
+from comity.node.intents.execution.sidecars import admit_sidecar, sidecar_for
+from comity.node.messages.escaping import named
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.errors import DecodeError
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import VerifiedRecord
+
+
+def read(core: CoalitionCore, form: ReadForm) -> ReadAnswer:
+    """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
+
+    The node keeps the sidecar's valid records. A step reads the version of its decision; other readers get the newest.
+    The bytes must match its record, and its lineage must verify. It must not be invalidated, out of date, or have a
+    failed check; only an asset check without an intent ignores failed checks. Otherwise the answer is no, with a cause.
+
+    Raises:
+        Refused: the form is malformed, or a needed coalition is unavailable (`OUT`), so the run has to wait.
+    """
+    asset = asset_id(core, form.asset)
+    digest = id_in_form(form.digest, "digest")
+    try:
+        sidecar_version = admit_sidecar(core, form.sidecar)
+    except DecodeError as exc:
+        return _not_admitted("sidecar_unreadable", detail=str(exc)[:200])
+    wanted = _version_to_read(core, form, asset, sidecar_version)
+    if not wanted:
+        return _not_admitted("lineage_missing", asset=asset)
+    records = {coalition: coalition.holdings.get(wanted[coalition], Actuation) for coalition in wanted}
+    versions = [(coalition, version) for coalition, version in records.items() if version is not None]
+    if len(versions) < len(wanted):
+        return _not_admitted("lineage_missing", asset=asset)
+    # The bridge gets the id that partners know.
+    versions.sort(key=lambda version: version[0].is_alone)
+    try:
+        cleared = clear(Request("check" if form.to_check and not form.intent else "read", core, versions))
+    except NotCleared as exc:
+        if exc.code == OUT:
+            raise
+        return ReadAnswer(admitted=False, actuation=versions[0][1].id.hex(), causes=[exc.unmet[0].cause])
+    answers = list(_verify_bytes(cleared, form, digest, sidecar_version))
+    changed = sorted(set(_changed_sources(core, form, versions))) if form.views else []
+    if refusal := next((answer for answer in answers if not answer.admitted), None):
+        return replace(refusal, changed_sources=changed)
+    unrecorded = [
+        coalition.name
+        for coalition in core.coalitions.present()
+        if coalition not in wanted and governs(coalition, asset)
+    ]
+    return replace(answers[0], unrecorded_in=unrecorded, changed_sources=changed)
+
+
+def _changed_sources(
+    core: CoalitionCore, form: ReadForm, versions: Sequence[tuple[CoalitionCore, VerifiedRecord[Actuation]]]
+) -> Iterator[str]:
+    """The inputs of a view's version, and of the views among these, that have another version now."""
+    views, pending, seen = {asset_id(core, name) for name in form.views}, list(versions), set[bytes]()
+    while pending:
+        coalition, view = pending.pop()
+        for source in coalition.holdings.get_all(set(view.body.inputs) - seen, Actuation):
+            seen.add(source.id)
+            asset, partition = source.body.asset, source.body.partition
+            if source.id not in newest_heads(core.coalitions, asset, partition, view.header.realm).values():
+                yield asset
+            elif asset in views:
+                pending.append((coalition, source))
+
+
+def _version_to_read(
+    core: CoalitionCore, form: ReadForm, asset: str, sidecar_version: bytes | None
+) -> dict[CoalitionCore, bytes]:
+    """The version that has to be read, by its id in each coalition that has a record of it.
+
+    That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
+    The result is empty if the step's intents do not name the input. An intent that this node does not track counts as
+    no decision.
+    """
+    linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
+    intents: dict[CoalitionCore, VerifiedRecord[Intent]] = {}
+    for coalition, intent_id in linked:
+        tracked = coalition.requester.tracked(intent_id)
+        if tracked is not None:
+            intents[coalition] = tracked.intent
+    if intents:
+        return _decided_on(intents, asset, form.partition)
+    newest = newest_heads(core.coalitions, asset, form.partition, realm_of_read(core, form))
+    if newest or sidecar_version is None:
+        return newest
+    for coalition in core.coalitions.present():
+        governance = coalition.holdings.governance()
+        if governance is None or governance.governs(asset):
+            return {coalition: sidecar_version}
+    return {core: sidecar_version}
+
+
+def _decided_on(
+    intents: Mapping[CoalitionCore, VerifiedRecord[Intent]], asset: str, partition: str
+) -> dict[CoalitionCore, bytes]:
+    """The version of an input that the intents of a step name, or that has crossed into one of them."""
+    wanted: dict[CoalitionCore, bytes] = {}
+    for coalition, intent in intents.items():
+        if (version_id := _input_version(coalition, intent.body, asset, partition)) is not None:
+            wanted[coalition] = version_id
+        for slot in (slot for slots in crossed_by(coalition, intent.id).values() for slot in slots):
+            _, crossed_asset, crossed_partition, _ = slot
+            if (crossed_asset, crossed_partition) == (asset, partition):
+                crossed = {origin: version.id for origin, version in coalition.coalitions.versions_in(slot)}
+                wanted = crossed | wanted
+    return wanted
+
+
+def _verify_bytes(
+    cleared: Cleared[Literal["read", "check"]], form: ReadForm, digest: bytes, sidecar_version: bytes | None
+) -> Iterator[ReadAnswer]:
+    for coalition, version in cleared.request.versions:
+        yield _compare_with_record(coalition, form, digest, version, sidecar_version)
+
+
+def _compare_with_record(
+    core: CoalitionCore,
+    form: ReadForm,
+    digest: bytes,
+    version: VerifiedRecord[Actuation],
+    sidecar_version: bytes | None,
+) -> ReadAnswer:
+    """Admit bytes with the recorded asset and partition and, if a digest binds the version, its digest and size.
+
+    A step that is too old to know salts is refused a version with a salted digest.
+    Other bytes get `lineage_of_another` if they are those of their sidecar's version, and that version is readable or
+    an own one that was rolled back. Otherwise they get `content_changed`.
+    """
+    asset, wanted = asset_id(core, form.asset), version.id
+    if (version.body.asset, version.body.partition) != (asset, form.partition):
+        return _of_another_slot(version.body, asset, form.partition)
+    content = version.body.content
+    if content.salted and not form.knows_salts:
+        message = (
+            f"{asset} has a salted digest, which this step cannot verify. Upgrade Comity in the step's"
+            " environment"
+        )
+        return ReadAnswer(False, wanted.hex(), [TermForm("salt_needed", {"asset": asset}, message=message)])
+    if form.fetched:
+        file = version.body.shared or content
+        is_changed = not file_type_of(version.body) or (file.digest, file.size) != (digest, form.size)
+    else:
+        is_changed = content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size)
+    if is_changed:
+        changed = _explain_mismatch(core, form, version, sidecar_version)
+        keys = list(version.body.pseudonym_keys)
+        return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
+    has_counted_rows = content.bound_by != "nothing" and (bool(content.columns) or not form.fetched)
+    needs_sidecar = version.member == core.identity.member and not form.sidecar
+    return ReadAnswer(
+        admitted=True,
+        actuation=wanted.hex(),
+        rows=content.rows if has_counted_rows else None,
+        bound=form.fetched or content.bound_by != "nothing",
+        sidecar=sidecar_for(core, wanted, own=True) if needs_sidecar else "",
+    )
+
+
+def _explain_mismatch(
+    core: CoalitionCore, form: ReadForm, wanted: VerifiedRecord[Actuation], sidecar_version: bytes | None
+) -> ReadAnswer:
+    """Refuse bytes that do not match the wanted version, and say why.
+
+    The cause is `lineage_of_another` if they match the version of their sidecar, and that version may be read or is an
+    own one that was rolled back. Otherwise it is `content_changed`.
+    """
+    body = wanted.body
+    words = _slot_words(body.asset, body.partition)
+    parameters: dict[str, int | str] = {"asset": body.asset, "writer": wanted.member}
+    if body.partition:
+        parameters["partition"] = body.partition
+    parameters |= {"generation": body.generation, "run": run_behind(core, wanted.body).run}
+    message = (
+        f"the content of {words} does not match the version that {wanted.member} recorded:"
+        f" {_version_words(core, wanted)}"
+    )
+    if body.content.salted:
+        message += ". Its digest is salted, so the sidecar file is also required to verify it"
+    cause = TermForm("content_changed", parameters, message=message)
+    changed = ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
+    actual = core.holdings.get(sidecar_version, Actuation)
+    if actual is None:
+        return changed
+    other = actual.body
+    matches_sidecar = (other.content.digest.hex(), other.content.size) == (form.digest, form.size)
+    if not matches_sidecar:
+        return changed
+    same_slot = (other.asset, other.partition) == (body.asset, body.partition)
+    rolled_back = same_slot and _is_rolled_back(core, actual)
+    if not rolled_back and any(unmet_by(Request("read", core, [(core, actual)]))):
+        return changed
+    if not same_slot:
+        return _of_another_slot(other, body.asset, body.partition)
+    where = _whereabouts(core, actual, wanted)
+    actual_words, wanted_words = _version_words(core, actual), _version_words(core, wanted)
+    message = (
+        f"{words} was rolled back from generation {other.generation} to generation {body.generation}"
+        if rolled_back
+        else f"the stored data for {words} is {actual_words}, but the step expected {wanted_words}{where}"
+    )
+    parameters["found"] = other.generation
+    cause = TermForm("lineage_of_another", parameters, message=message)
+    # If two processes of this organization put versions in place, the late one may have won. Only the newest
+    # version is put back, not an older one that a decision rested on.
+    heads = standing_heads(core, body.asset, body.partition, wanted.header.realm)
+    may_put_back = actual.member == core.identity.member and wanted.id in {head.actuation for head in heads}
+    put_back = body.content.digest.hex() if may_put_back else ""
+    return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=put_back)
+
+
+def _is_rolled_back(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> bool:
+    return version.member == core.identity.member and "rolled_back" in taken_back(core.holdings, version)
+
+
+def _not_admitted(code: str, **parameters: str) -> ReadAnswer:
+    return ReadAnswer(admitted=False, causes=[TermForm(code, dict(parameters))])
+
+
+def realm_of_read(core: CoalitionCore, form: ReadForm) -> str:
+    """The realm of a read that names no intent."""
+    return form.realm or usual_realm(core)
+
+
+def _input_version(core: CoalitionCore, intent: Intent, asset: str, partition: str) -> bytes | None:
+    """The actuation that the decision rested on. If there are several versions, only that one may be read."""
+    inputs = intent.inputs()
+    # Mostly it is the newest. A search would load the records of all partitions, for each partition.
+    heads = core.store.heads(asset, partition, coalition=core.coalition)
+    for actuation_id in [head.actuation for head in heads if head.actuation in inputs] or sorted(inputs):
+        record = core.holdings.get(actuation_id, Actuation)
+        if record is not None and (record.body.asset, record.body.partition) == (asset, partition):
+            return actuation_id
+    return None
+
+
+def _version_words(core: CoalitionCore, version: VerifiedRecord[Actuation]) -> str:
+    """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
+    run = run_behind(core, version.body)
+    step = f", step {named(run.step)}" if run.step else ""
+    by = f"{named(run.orchestrator)} run {named(run.run)}{step}"
+    return f"generation {version.body.generation} (created on {date_of(version.header.at)} by {by})"
+
+
+def _whereabouts(
+    core: CoalitionCore, actual: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]
+) -> str:
+    if wanted.member != core.identity.member:
+        return ""
+    is_newer = actual.member == wanted.member and actual.body.generation > wanted.body.generation
+    if is_newer and any(restore.backup <= actual.header.at <= restore.at for restore in core.restored.read()):
+        return ". This node was restored from a backup that predates this data. Materialize the asset again"
+    # Two programs may make one asset, each in a folder of its own.
+    return ", which is stored wherever that run writes its output"
+
+
+def _of_another_slot(version: Actuation, asset: str, partition: str) -> ReadAnswer:
+    wanted, actual = _slot_words(asset, partition), _slot_words(version.asset, version.partition)
+    parameters: dict[str, int | str] = {"asset": asset, "made": version.asset}
+    if version.partition or partition:
+        parameters |= {"partition": partition, "made_partition": version.partition}
+    message = f"this data belongs to {actual}, not {wanted}"
+    return ReadAnswer(admitted=False, causes=[TermForm("lineage_of_another", parameters, message=message)])
+
+
+def _slot_words(asset: str, partition: str) -> str:
+    return f"partition {partition} of {asset}" if partition else asset

@@ -1,0 +1,356 @@
+"""Starts sealed outputs, gives the keys of own sealed versions, and prepares the requests for partners' keys.
+
+A key leaves only after its record is on disk. For an output, that record is its start.
+
+Spec: docs/spec/sealing.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Literal, NamedTuple, TypeAlias
+
+import msgspec
+import structlog
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.signing import verify_signature
+from comity.attestation.evaluation.claims import permitted_classes
+from comity.node.access_checks.authorization import Cleared, unmet_by
+from comity.node.access_checks.request import Request, permits_of
+from comity.node.client.key_transport import Keys, KeysForm, Recipient, wrap
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import StartAnswer, StartForm
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import asset_id, governs, named_here
+from comity.node.derived_state.record_limits import suggest_upgrade
+from comity.node.derived_state.results import VersionRecord
+from comity.node.derived_state.sealing import (
+    inputs_permitted,
+    require_attested,
+    sealed_outputs,
+    with_same_bytes,
+)
+from comity.node.derived_state.step_responses import PERMITTED
+from comity.node.derived_state.versions import held_version
+from comity.node.intents.deciding import decisions
+from comity.node.intents.execution import starts
+from comity.node.intents.execution.permitted_reads import (
+    clear_for_reader,
+    clear_or_renew,
+    decision_records,
+    own_inputs,
+    partners_permit,
+)
+from comity.node.node_dir import data_keys
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.sealing_secrets import all_secrets, sealing_secret, secret_named
+from comity.protocol.bodies.execution import Permit, ShareRelease
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.frames import AskKeysFrame, KeysFrame, ProblemFrame
+from comity.protocol.exchange.sealing import (
+    SECRET_ID_BYTES,
+    Heading,
+    keys_subject,
+    recipient_statement,
+    salt_of,
+    secret_id,
+)
+from comity.protocol.limits import KEYS_MAX
+from comity.protocol.serialization.verified import VerifiedRecord, only
+
+KeyUse: TypeAlias = Literal["own_key", "partner_key", "check", "look"]
+
+log = structlog.get_logger("comity.node")
+
+
+@contextmanager
+def _refusing_if_unready() -> Generator[None]:
+    """Raises: Refused: `sealing_unready`: a secret is missing, or the library is too old."""
+    try:
+        yield
+    except ConfigError as exc:
+        raise Refused("sealing_unready", str(exc)) from exc
+
+
+def start(core: CoalitionCore, home: Home, form: StartForm, since: int | None) -> StartAnswer:
+    """As `starts.start`. A sealed output begins only in a store that seals, and the answer has its key.
+
+    Raises:
+        Refused: as `starts.start`; `store_not_sealing`; `key_refused`: the attested process has not signed the
+            recipient's key; `sealing_unready`: this node or a coalition with partners cannot seal. Nothing begins then.
+    """
+    asset = asset_id(core, form.asset)
+    permits = permits_of(core, id_in_form(form.intent, "intent"))
+    sealed = [
+        output
+        for coalition, intent, permit in permits
+        for output in sealed_outputs(coalition, intent.body, permit.body)
+        if output.group.asset == asset
+    ]
+    if not sealed:
+        return starts.start(core, form, since)
+    if (recipient := form.recipient) is None:
+        raise Refused(
+            "store_not_sealing",
+            f"The policy requires {named_here(core, asset)} to be sealed, but this step would write it"
+            " unencrypted.",
+            hint=(
+                "Write it with GovernedFilesIOManager, comity.Files, or `comity exec`, using a version of"
+                " Comity that supports sealing."
+            ),
+        )
+    for coalition, _, _ in permits:
+        is_shared = not coalition.is_alone and governs(coalition, asset)
+        if is_shared and coalition.holdings.edition < Edition.FOURTH:
+            message = (
+                f"The policy requires {named_here(core, asset)} to be sealed, but members of"
+                f" {coalition.name} may not support sealing yet."
+            )
+            raise Refused("sealing_unready", message, hint=suggest_upgrade(coalition.name))
+    require_attested(sealed, recipient)
+    with _refusing_if_unready():
+        secret = sealing_secret(home)
+        wrap({}, recipient.key)  # If wrapping fails, it fails before the start is recorded.
+
+    def with_key(started: StartAnswer, partition: str) -> StartAnswer:
+        heading = Heading(
+            asset, secret_id(secret) + salt_of(bytes.fromhex(started.start), partition), partition
+        )
+        return replace(started, key=wrap({heading: heading.key(secret)}, recipient.key))
+
+    answer = starts.start(core, form, since)
+    return replace(with_key(answer, form.partition), also=list(map(with_key, answer.also, form.also)))
+
+
+def give(cleared: Cleared[KeyUse], home: Home, giving: ShareRelease, *, same_bytes: bool) -> Keys:
+    """The keys of own versions. The release of a key is recorded first, unless the same permit has got it before.
+
+    The salt comes from the version's record, and never from a file. A file that was sealed in place has the recorded
+    digest as its salt.
+    `same_bytes` leaves out earlier versions that may no longer be read, because a step can record any digest.
+
+    Args:
+        giving: the record, without its versions.
+        same_bytes: also for other files with the same plaintext. Stores and readers tell versions apart by that alone.
+
+    Raises:
+        Refused: `sealing_unready`, `store_set_back`, `key_refused`.
+    """
+    core, versions = cleared.request.core, [version for _, version in cleared.request.versions]
+    recorded = given_before(core, giving)
+    keys: Keys = {}
+    unrecorded: defaultdict[str, list[bytes]] = defaultdict(list)
+    # Each version, and whether its file may have been sealed in place.
+    files = {version.id: (version, not version.body.seal) for version in versions}
+    if same_bytes:
+        for version in versions:
+            others, in_place = _stand_ins(core, version)
+            files |= {equal.id: (equal, in_place or not equal.body.seal) for equal in (version, *others)}
+    with _refusing_if_unready():
+        secrets = all_secrets(home)
+        for version, in_place in files.values():
+            body = version.body
+            seals = [body.seal] if body.seal else []
+            if in_place:
+                seals += [name + body.content.digest for name in secrets]
+            for seal in seals:
+                heading = Heading(body.asset, seal, body.partition)
+                keys[heading] = heading.key(secrets.get(heading.secret) or secret_named(home, heading.secret))
+            if seals and version.id not in recorded:
+                unrecorded[body.asset].append(version.id)
+    record_release(core, giving, unrecorded)
+    return keys
+
+
+def given_before(core: CoalitionCore, giving: ShareRelease) -> set[bytes]:
+    """The versions whose keys, or whose files, this organization has recorded as given under the same permit."""
+    releases = only(ShareRelease, core.holdings.under(giving.permit)) if giving.permit is not None else []
+    own = (release.body for release in releases if release.member == core.identity.member)
+    return {version_id for release in own if release.files == giving.files for version_id in release.versions}
+
+
+def record_release(core: CoalitionCore, giving: ShareRelease, by_asset: dict[str, list[bytes]]) -> None:
+    """Record on disk that keys or files of some versions leave. Raises: Refused: `store_set_back`, `key_refused`."""
+    records = [
+        core.identity.author.write(
+            "share_release",
+            msgspec.structs.replace(giving, versions=tuple(portion)),
+            core.clock.now(),
+            subject=(keys_subject(asset), *filter(None, [giving.permit])),
+        )
+        for asset, ids in by_asset.items()
+        for portion in _portions(ids)
+    ]
+    # The reader keeps the record too, so that a restored writer gets it back.
+    reader = [permit.member for permit in core.holdings.get_all([giving.permit], Permit)]
+    if core.publish(records, reader, durable=True).rejected:
+        raise Refused("key_refused", "The writer's node could not record the transfer.")
+
+
+def _stand_ins(core: CoalitionCore, version: VersionRecord) -> tuple[list[VersionRecord], bool]:
+    """The versions whose files can stand in for that of a version, and whether a file that was sealed in place can.
+
+    A step can record any digest. So a later version never gives the key of an earlier one that may no longer be read.
+    """
+    same = with_same_bytes(core, version)
+    earlier = (other for other in same if other.body.generation < version.body.generation)
+    unreadable = [other for other in earlier if any(unmet_by(Request("read", core, [(core, other)])))]
+    return [other for other in same if other not in unreadable], not unreadable
+
+
+def _portions(ids: Iterable[bytes]) -> Iterator[list[bytes]]:
+    ordered = sorted(ids)
+    return (ordered[at : at + KEYS_MAX] for at in range(0, len(ordered), KEYS_MAX))
+
+
+def _wrap_keys(keys: Keys, recipient: bytes) -> bytes:
+    with _refusing_if_unready():
+        return wrap(keys, recipient)
+
+
+def _give_under_permit(cleared: Cleared[KeyUse], home: Home, recipient: bytes, *, same_bytes: bool) -> bytes:
+    ((_, intent, permit),) = cleared.request.permits
+    _wrap_keys({}, recipient)  # If wrapping fails, it fails before the release is recorded.
+    giving = ShareRelease(NO_SALT, to=intent.body.requester, intent=intent.id, permit=permit.id)
+    return _wrap_keys(give(cleared, home, giving, same_bytes=same_bytes), recipient)
+
+
+def _key_between_ops(cleared: Cleared[Literal["own_key"]], home: Home, asset: str, intent: bytes) -> Keys:
+    """The key for values that pass between the ops of one intent. `cleared` only proves that its permits hold."""
+    del cleared
+    data_keys.make_secret(home)
+    heading = Heading(asset, bytes(SECRET_ID_BYTES) + intent)
+    return {heading: heading.key(data_keys.derived_key(home, "values between ops"))}
+
+
+class KeyRequest(NamedTuple):
+    coalition: CoalitionCore
+    writer: str
+    frame: AskKeysFrame
+
+
+@dataclass(slots=True)
+class InputKeys:
+    wrapped: list[bytes] = field(default_factory=list[bytes])
+    requests: list[KeyRequest] = field(default_factory=list[KeyRequest])
+
+
+def for_step(core: CoalitionCore, home: Home, form: KeysForm) -> InputKeys:
+    """Give a permitted step the keys of inputs that this organization wrote, and sign requests to the other writers.
+
+    All permits must be in force, and the own inputs still valid. If a process was attested, only that process gets
+    keys. Assets that no permitted output reads are skipped. `form.own` adds a key for values between the step's ops.
+
+    Raises:
+        Refused: `not_permitted`, `key_refused`, `adverse_held`, `sealing_unready`; `permit_expired`: the step names
+            another permit, or its permit has lapsed. After a lapse, the members are asked again.
+    """
+    intent_id, wanted = id_in_form(form.intent, "intent"), InputKeys()
+    answer, assets = decisions.answer(core, intent_id), {asset_id(core, name) for name in form.assets}
+    if form.permit not in ("", answer.permit):
+        raise Refused(
+            "permit_expired", "The permit is no longer current because the intent was put to a new vote."
+        )
+    if answer.outcome not in PERMITTED:
+        raise Refused("not_permitted", "The intent has no permit.")
+    same_bytes = form.same_bytes_in is not None
+    permits, outputs = permits_of(core, intent_id), {output.asset for output in answer.outputs}
+    in_force = clear_or_renew(Request("own_key", core, permits=permits))
+    for step_permit in permits:
+        coalition, intent, permit = step_permit
+        permitted = permitted_classes(intent.body, permit.body.claims)
+        classes = [output for output in permitted if output.group.asset in outputs]
+        require_attested(classes, form.recipient)
+        by_writer: defaultdict[tuple[CoalitionCore, str], list[VersionRecord]] = defaultdict(list)
+        for origin, version in inputs_permitted(coalition, intent, classes):
+            if version.body.asset in assets and form.same_bytes_in in (None, version.body.partition):
+                by_writer[origin, version.member].append(version)
+        for (origin, writer), versions in by_writer.items():
+            if writer == core.identity.member:
+                cleared = clear_for_reader(
+                    Request("own_key", origin, [(origin, version) for version in versions], [step_permit])
+                )
+                wanted.wrapped.append(
+                    _give_under_permit(cleared, home, form.recipient.key, same_bytes=same_bytes)
+                )
+            elif origin is coalition:
+                # A partner's version that has crossed is an input in its own coalition, too.
+                frames = _key_requests(coalition, permit, [version.id for version in versions], form)
+                wanted.requests += [KeyRequest(coalition, writer, frame) for frame in frames]
+    if form.own:
+        wanted.wrapped.append(
+            _wrap_keys(_key_between_ops(in_force, home, min(outputs), intent_id), form.recipient.key)
+        )
+    return wanted
+
+
+def _key_requests(
+    core: CoalitionCore, permit: VerifiedRecord[Permit], versions: Iterable[bytes], form: KeysForm
+) -> Iterator[AskKeysFrame]:
+    """The requests to one writer. It may not have voted, so they bring the records of the decision."""
+    recipient, encoded = form.recipient, decision_records(core, permit)
+    signature = core.identity.author.signer.sign(recipient_statement(recipient.key, permit.id))
+    same_bytes = form.same_bytes_in is not None
+    for portion in _portions(versions):
+        yield AskKeysFrame(
+            permit.id, tuple(portion), recipient.key, signature, recipient.signature, encoded, same_bytes
+        )
+
+
+def for_peer(core: CoalitionCore, home: Home, request: AskKeysFrame) -> KeysFrame | ProblemFrame:
+    """Answer the request of another member's node. Its signatures count, and not the connection."""
+    try:
+        return KeysFrame(_for_partner(core, home, request))
+    except Refused as exc:
+        if exc.code != "sealing_unready":
+            return ProblemFrame(exc.code, exc.message[:255])
+        log.warning("sealing_unready", detail=exc.message)
+        return ProblemFrame(exc.code, "The writer's node cannot derive the key. Its log has the details.")
+
+
+def _for_partner(core: CoalitionCore, home: Home, request: AskKeysFrame) -> bytes:
+    """The wrapped keys of own versions that a partner's permit names as inputs. The partner gets all keys or none.
+
+    The permit must be in force. Its node, and any attested process, must have signed the recipient's key. Each version
+    must be valid and released to the partner, with the agreement of approvers and owners. Otherwise raises `Refused`.
+    A version that needs its own approval must have been copied to the partner; that approval may have expired since.
+    """
+    _, intent, permit = held = partners_permit(core, request.permit, "partner_key")
+    node = core.holdings.directory.find(permit.header)
+    if node is None:
+        raise Refused("key_refused", "The request has no valid permit.")
+    if not verify_signature(node.key, recipient_statement(request.recipient, permit.id), request.signature):
+        raise Refused("key_refused", "The request was not signed by the node that the permit was issued to.")
+    classes = permitted_classes(intent.body, permit.body.claims)
+    require_attested(classes, Recipient(request.recipient, request.attested))
+    versions = [(core, version) for version in own_inputs(held, request.versions, "partner_key")]
+    same_bytes = request.same_bytes and len(versions) == 1
+    cleared = clear_for_reader(Request("partner_key", core, versions, [held], intent.member))
+    return _give_under_permit(cleared, home, request.recipient, same_bytes=same_bytes)
+
+
+def for_check(core: CoalitionCore, home: Home, form: KeysForm, worker: str) -> bytes:
+    """The wrapped key of an own version for a check, which has no permit. A failed check may run again.
+
+    Raises:
+        Refused: `not_found`, `sealing_unready`; `key_refused`: the version is a partner's, invalid or out of date.
+    """
+    version_id = id_in_form(form.to_check, "to_check")
+    core = core.coalitions.holder(version_id, core)
+    version = held_version(core, version_id)
+    if version.member != core.identity.member:
+        raise Refused(
+            "key_refused",
+            f"Only {version.member} can run checks on {version.body.asset}, because checks run without a"
+            " permit.",
+        )
+    cleared = clear_for_reader(Request("check", core, [(core, version)]))
+    _wrap_keys({}, form.recipient.key)
+    giving = ShareRelease(NO_SALT, to=core.identity.node, role="check", worker=worker)
+    keys = give(cleared, home, giving, same_bytes=form.same_bytes_in is not None)
+    return _wrap_keys(keys, form.recipient.key)

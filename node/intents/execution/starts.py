@@ -1,0 +1,314 @@
+"""Checks that a run may use a permit, counts its attempts, and syncs the start in each coalition before the work.
+
+All coalitions check a request before the first one writes. The bridge gets the ids of the first.
+
+Spec: docs/spec/execution.md section 11, and docs/spec/crossing.md section 4.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Literal
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.evaluation.claims import permitted_items
+from comity.node.access_checks.authorization import Cleared, clear
+from comity.node.access_checks.request import HeldPermit, Request
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.step_schemas import STARTED_TOGETHER_MAX, StartAnswer, StartForm
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import together
+from comity.node.core.heads import standing
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.permit_use import (
+    promoted_partitions,
+    require_free_slot,
+)
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding.intent_submission import begun_by_others, may_begin
+from comity.node.intents.drafting.drafts import RUN_CHARS
+from comity.node.intents.execution.copies import require_store_with_copies
+from comity.node.store.head_names import filed_as
+from comity.protocol.bodies.execution import Actuation, Intent, Permit, RunReference, Start
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.execution_modes import APART
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, only
+
+
+@dataclass(frozen=True)
+class _Beginning:
+    """The values that outputs share when they begin together.
+
+    `records` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
+    """
+
+    core: CoalitionCore
+    permit: VerifiedRecord[Permit]
+    intent: VerifiedRecord[Intent]
+    asset: str
+    run: RunReference
+    now: int
+    records: dict[str, list[AnyRecord]]
+    since: int | None
+
+    @cached_property
+    def cleared(self) -> Cleared[Literal["start"]]:
+        """Raises: NotCleared: no new work may begin."""
+        return clear(Request("start", self.core, permits=[HeldPermit(self.core, self.intent, self.permit)]))
+
+
+def start(core: CoalitionCore, form: StartForm, since: int | None = None) -> StartAnswer:
+    """Begin an output under its permit, and further partitions of it. The start records are on disk when this returns.
+
+    Every deciding coalition needs a permit that is in force, is this run's, and is unused for the partition. An output
+    whose versions each need approval must go to a store that can hold them back (`form.copies`). Further partitions
+    begin in order, up to the first that cannot. Ask for that partition by itself to learn the reason.
+
+    Args:
+        since: set if the request may be a retry. An open start of the run from this time or later is returned again.
+
+    Raises:
+        Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
+            `attempts_used`, `store_without_copies`, `not_found`, `form_invalid`, or as `clear`. Nothing is begun then.
+    """
+    linked, asset = together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset)
+    decisions.require_permitted(linked, (asset, form.partition))
+    deciders = decisions.deciders_of(linked, asset)
+    run = form.run or _common_run(deciders)
+    checked = {
+        coalition: _check_request(coalition, replace(form, intent=intent_id.hex(), run=run), since)
+        for coalition, intent_id in deciders
+    }
+    if not form.copies:
+        for coalition, (beginning, _) in checked.items():
+            require_store_with_copies(
+                coalition, beginning.intent.body, beginning.permit.body, asset, form.partition
+            )
+    count = min(len(ready) for _, ready in checked.values())
+    answers = [_write_starts(beginning, ready[:count]) for beginning, ready in checked.values()]
+    # The step goes on without the outputs that wait.
+    decisions.withdraw_undecided(linked)
+    return answers[0]
+
+
+def start_twin(core: CoalitionCore, form: StartForm) -> None:
+    """Begin in one coalition the outputs that another one has begun. Raises: Refused: as `start`."""
+    _write_starts(*_check_request(core, form, None))
+
+
+def _common_run(deciders: decisions.LinkedIntents) -> str:
+    """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
+    intents = (coalition.holdings.get(intent_id, Intent) for coalition, intent_id in deciders)
+    runs = [intent.body.run.run for intent in intents if intent is not None]
+    for run in runs:
+        if all(may_begin(coalition, intent_id, run) for coalition, intent_id in deciders):
+            return run
+    return ""
+
+
+def _write_starts(beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
+    """Write the starts in one coalition, up to the first group that is refused. Raises only if nothing has begun."""
+    answers: list[StartAnswer] = []
+    written: list[SignedRecord] = []
+    with beginning.core.store.batch(durable=True):
+        try:
+            for group in _group_neighbours(beginning, ready):
+                answers += _start_group(beginning, group, written)
+        except Refused:
+            if not answers:
+                raise
+        beginning.core.admit(written, own=True)
+    first, *also = answers
+    return replace(first, also=also)
+
+
+def _check_request(
+    core: CoalitionCore, form: StartForm, since: int | None
+) -> tuple[_Beginning, list[_Ready]]:
+    """The partitions that may begin in one coalition, up to the first refusal. Raises only for the first partition."""
+    if len(form.also) > STARTED_TOGETHER_MAX:
+        raise Refused(
+            "form_invalid",
+            f"The request field `also` can have at most {STARTED_TOGETHER_MAX} partitions.",
+            422,
+        )
+    beginning = _check_permit(core, form, since)
+    ready = [_check_partition(core, form, beginning, form.partition)]
+    with contextlib.suppress(Refused):
+        for partition in form.also:
+            ready.append(_check_partition(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
+    return beginning, ready
+
+
+@dataclass(frozen=True, slots=True)
+class _Ready:
+    """A partition that may begin. `basis` is the clearance for a new start, or the id of an open start that goes on."""
+
+    partition: str
+    put_back: str
+    attempt: int
+    basis: Cleared[Literal["start"]] | bytes
+
+
+def _check_permit(core: CoalitionCore, form: StartForm, since: int | None) -> _Beginning:
+    """Check that a run may begin an asset under its intent's permit, and collect the earlier work on its partitions.
+
+    The permit has to be in force, list the partition, and be unused for it. The run has to be the intent's own, or
+    one that has asked for the same. No other run may have begun, except those that this one resumes. On a retry
+    (`since`), the permit may have lapsed, but no later record may speak against it.
+    In force means: not expired, of this epoch, with its quorum, and with no new owner's rules or adverse record since.
+    """
+    intent_id, asset = id_in_form(form.intent, "intent"), asset_id(core, form.asset)
+    tracked = core.requester.tracked(intent_id)
+    if tracked is None:
+        raise Refused("not_found", f"This node has no intent with the ID {intent_id.hex()[:16]}.", 404)
+    permit, intent, now = tracked.standing_permit, tracked.intent, core.clock.now()
+    if permit is None:
+        raise Refused("not_permitted", f"The intent has no permit (status: {tracked.standing}).")
+    _require_listed(intent.body, permit.body, asset, form.partition)
+    records = core.holdings.under(permit.id)
+    run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
+    by_partition: defaultdict[str, list[AnyRecord]] = defaultdict(list)
+    beginning = _Beginning(core, permit, intent, asset, run, now, by_partition, since)
+    if since is None:
+        _ = beginning.cleared
+    else:
+        # A retry may find its open start. If it does not, `_check_partition` demands the clearance to start.
+        clear(Request("finish", core, permits=[HeldPermit(core, intent, permit)]))
+    if form.partition in promoted_partitions(records, permit.id, asset):
+        raise Refused("permit_used", "This permit was already used to write this output.")
+    if not may_begin(core, intent_id, run.run):
+        raise Refused(
+            "permit_of_another_run",
+            f"The permit was issued for run {intent.body.run.run}, and run {run.run} has not requested the"
+            " same work, so it cannot use this permit.",
+            hint="Submit the step first. The run is then assigned either this intent or a new one.",
+        )
+    if begun_by_others(records, permit.id, {run.run, *form.resumes}):
+        raise Refused(
+            "permit_of_another_run",
+            "Another run has already started work under this permit.",
+            hint="Submit the step again to get a separate intent for this run.",
+        )
+    for record in records:
+        if isinstance(record.body, Start) and record.body.asset == asset:
+            for partition in filter(record.body.covers, {form.partition, *form.also}):
+                by_partition[partition].append(record)
+        elif isinstance(record.body, Actuation) and record.body.asset == asset:
+            by_partition[record.body.partition].append(record)
+    return beginning
+
+
+def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
+    if not any(permitted_items(intent, permit, asset, partition)):
+        raise Refused("not_permitted", f"The permit does not cover {asset} {partition}".rstrip() + ".")
+
+
+def _check_partition(core: CoalitionCore, form: StartForm, beginning: _Beginning, partition: str) -> _Ready:
+    """Refuse a partition unless the permit lists it, is unused for it, and no other intent has filled its slot.
+
+    The run's open start, which has no result yet, is reused if the step continues it (`goes_on`) or retries its
+    request. A new start needs a permit in force, and gets the lowest free attempt. If all attempts are used,
+    `_start_group` refuses later.
+    """
+    permit, intent, asset = beginning.permit, beginning.intent, beginning.asset
+    records = beginning.records.get(partition, [])
+    _require_listed(intent.body, permit.body, asset, partition)
+    if partition in promoted_partitions(records, permit.id, asset):
+        raise Refused("permit_used", "This permit was already used to write this output.")
+    require_free_slot(core, intent, asset, partition)
+    put_back = _to_put_back(core, asset, partition, intent.header.realm)
+    open_start = _open_start(records, beginning.run.run)
+    if open_start is not None:
+        answered = beginning.since is not None and open_start.header.at >= beginning.since
+        if form.goes_on or answered:
+            return _Ready(partition, put_back, open_start.body.attempt, open_start.id)
+    cleared = beginning.cleared
+    taken = {started.body.attempt for started in only(Start, records)}
+    attempts = range(1, intent.body.attempts_max + 1)
+    attempt = next((number for number in attempts if number not in taken), attempts.stop)
+    return _Ready(partition, put_back, attempt, cleared)
+
+
+def _group_neighbours(beginning: _Beginning, ready: Sequence[_Ready]) -> Iterator[list[_Ready]]:
+    """Group new starts of partitions that sort next to each other and share an attempt; never in the first edition."""
+    classes = beginning.intent.body.classes
+    listed = sorted(
+        {slot.partition for output in classes if output.asset == beginning.asset for slot in output.items}
+    )
+    places = {partition: place for place, partition in enumerate(listed)}
+    group = [ready[0]]
+    for output in ready[1:]:
+        before = group[-1]
+        if (
+            beginning.core.holdings.edition is Edition.FIRST
+            or isinstance(output.basis, bytes)
+            or (before.basis, before.attempt) != (output.basis, output.attempt)
+            or places[before.partition] + 1 != places[output.partition]
+        ):
+            yield group
+            group = []
+        group.append(output)
+    yield group
+
+
+def _start_group(
+    beginning: _Beginning, group: Sequence[_Ready], written: list[SignedRecord]
+) -> list[StartAnswer]:
+    """Begin a group of partitions with one start, and add its record, if it is new, to those that are `written`.
+
+    An open start is returned again. If the store has the attempt already, the partitions begin one by one, each with
+    its next free attempt. Beyond the intent's `attempts_max`, the start is refused with `attempts_used`.
+    """
+    core, (first, *others) = beginning.core, group
+    if isinstance(first.basis, bytes):
+        return [StartAnswer(first.basis.hex(), first.attempt, first.put_back)]
+    ((_, intent, permit),) = first.basis.request.permits
+    for attempt in range(first.attempt, intent.body.attempts_max + 1):
+        body = Start(
+            salt=NO_SALT,
+            intent=intent.id,
+            permit=permit.id,
+            asset=beginning.asset,
+            partition=first.partition,
+            last=others[-1].partition if others else "",
+            attempt=attempt,
+            run=beginning.run,
+        )
+        record = core.identity.author.write("start", body, beginning.now, subject=(permit.id,))
+        also = [output.partition for output in others]
+        kept = core.store.start_once(permit.id, beginning.asset, first.partition, attempt, record, also)
+        if kept.id == record.id:
+            written.append(record)
+            return [StartAnswer(record.id.hex(), attempt, output.put_back) for output in group]
+        if others:
+            # The store has a start of one of them that is not in memory.
+            return [answer for output in group for answer in _start_group(beginning, [output], written)]
+    raise Refused("attempts_used", f"This intent has used all {intent.body.attempts_max} of its attempts.")
+
+
+def _to_put_back(core: CoalitionCore, asset: str, partition: str, realm: str) -> str:
+    """The digest (hex) of the version that stands in a slot after a newer one was rolled back; otherwise empty."""
+    newest = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
+    stands = standing(core.holdings, newest[0]) if newest else None
+    if stands is None or stands.actuation == newest[0].actuation or realm in APART:
+        return ""
+    version = core.holdings.get(stands.actuation, Actuation)
+    return version.body.content.digest.hex() if version is not None else ""
+
+
+def _open_start(records: Sequence[AnyRecord], run: str) -> VerifiedRecord[Start] | None:
+    """The newest attempt of a run, if its result was neither promoted nor discarded yet."""
+    of_run = (started for started in only(Start, records) if started.body.run.run == run)
+    newest = max(of_run, key=lambda started: started.body.attempt, default=None)
+    if newest is None:
+        return None
+    done = any(isinstance(record.body, Actuation) and record.body.start == newest.id for record in records)
+    return None if done else newest

@@ -1,0 +1,54 @@
+"""Signs a voucher that a carrier asks this member for, or declines it if the node holds the versions back.
+
+Spec: docs/spec/recognition.md section 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from comity.attestation.state_machines.voucher_signing import decline_of, word_on
+from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.access_checks.request import Request
+from comity.node.core.core import CoalitionCore
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.decision_inputs.vouchers import ToVouch, VoucherStatement
+from comity.protocol.exchange.frames import AskVoucherFrame, DeclineFrame, RecordsFrame
+
+
+def voucher_request(core: CoalitionCore, crossings: Iterable[ToVouch]) -> Request[Literal["voucher"]]:
+    versions = core.holdings.get_all(
+        (version_id for crossing in crossings for version_id in crossing.versions), Actuation
+    )
+    return Request("voucher", core, [(core, version) for version in versions])
+
+
+def for_carrier(core: CoalitionCore, request: AskVoucherFrame) -> RecordsFrame | DeclineFrame:
+    """The member's word, or why it gives none. The carrier learns no reason from another coalition.
+
+    The statement must be of this epoch, end within `VOUCHER_S`, and name exactly these crossings. Their owners must
+    agree, and the versions must be valid in all coalitions of this node.
+    """
+    decline = decline_of(core.holdings, request.statement, request.crossings, core.clock.now())
+    if decline is not None:
+        return decline
+    try:
+        return _sign_word(clear(voucher_request(core, request.crossings)), request.statement)
+    except NotCleared as refusal:
+        if refusal.code == "store_set_back":
+            return DeclineFrame(refusal.code)
+        return DeclineFrame("not_vouched", "this member's node is withholding the data")
+
+
+def _sign_word(
+    cleared: Cleared[Literal["voucher"]], statement: VoucherStatement
+) -> RecordsFrame | DeclineFrame:
+    """Sign this member's word. It is stored too, so the log shows what this organization has vouched for."""
+    core = cleared.request.core
+    certificate = core.holdings.get(core.identity.author.authority)
+    if certificate is None:
+        return DeclineFrame("starting")
+    word = word_on(core.identity.author, statement, len(cleared.request.versions), core.clock.now())
+    core.publish([word], ())
+    return RecordsFrame((word.encoded(), certificate.record.encoded()))

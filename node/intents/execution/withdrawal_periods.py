@@ -1,0 +1,449 @@
+"""Marks own versions out of date when a list has since excluded somebody, and the withdrawal period has ended.
+
+The node never sees a subject. All versions of a list have their index under one key, so it compares the hashes. Nothing
+is stored: a new process reads the same records, and so catches up with periods that ended meanwhile.
+`node/core/invalidation.py` carries the failures on to descendants.
+
+Spec: docs/spec/lineage.md section 5.1.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache, lru_cache, partial
+from itertools import product
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+import structlog
+
+from comity.attestation.policy.rules import compile_rules
+from comity.attestation.state_machines.invalidation import out_of_date, taken_back
+from comity.node.access_checks.request import HeldVersion
+from comity.node.client.permit_values import LISTED_BYTES
+from comity.node.client.problems import id_in_form
+from comity.node.clock import DAY_S
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import key_of
+from comity.node.core.invalidation import report_out_of_date
+from comity.node.derived_state.assets import asset_id
+from comity.node.derived_state.versions import run_behind, with_twins, work_on
+from comity.node.intents.drafting.deciding_coalitions import newest_version
+from comity.node.intents.drafting.filter_lists import list_obligations
+from comity.node.node_dir import subject_indexes
+from comity.node.node_dir.node_directory import Home
+from comity.node.store.rows import FiledRecord, in_pages
+from comity.protocol.bodies.contradictions import Slot
+from comity.protocol.bodies.execution import Actuation, Start
+from comity.protocol.bodies.governance import OwnerPolicy, Policy
+from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.extracts import source_of
+from comity.protocol.decision_inputs.value_obligations import LISTS, PERIOD, WITHOUT_LISTED, period_of
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.pooling.records import EXTRACT_TYPE
+from comity.protocol.serialization.verified import VerifiedRecord, only
+
+log = structlog.get_logger("comity.node")
+
+FAILED_TOGETHER: Final = 32
+"""Versions whose reports are synced together, before other work gets its turn."""
+READ_TOGETHER: Final = 200
+"""Records that are read before other work gets its turn."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ListVersion:
+    """A version of a list. `content` is None if no digest binds it."""
+
+    slot: Slot
+    at: int
+    realm: str
+    index: bytes
+    content: bytes | None
+    record: tuple[CoalitionCore, bytes] = field(compare=False)
+
+    @property
+    def asset(self) -> str:
+        return self.slot[1]
+
+
+@dataclass(frozen=True, slots=True)
+class _Filtered:
+    """A version, or an agent's extract, to which a list was applied. `days` is the period of its permit."""
+
+    core: CoalitionCore
+    id: bytes
+    asset: str
+    days: int | None
+
+
+class _ListUse(NamedTuple):
+    """A version of a list, the code of the obligation, and the realm of the versions that it was applied to."""
+
+    list_version: _ListVersion
+    code: str
+    realm: str
+
+
+class _Change(NamedTuple):
+    old_index: bytes
+    new_index: bytes
+    code: str
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The records that a node has read so far.
+
+    Attributes:
+        places: the rows of each store that were read for a list.
+        regained: the versions that `_add_regained` has read.
+        filtered: the versions that are not out of date yet.
+        began: the index of the newest list, with the result of `_period_start` for it.
+        excludes: whether a change of a list excludes somebody.
+    """
+
+    revocations: int = -1
+    places: defaultdict[tuple[CoalitionCore, _ListVersion], set[int]] = field(
+        default_factory=lambda: defaultdict(set)
+    )
+    regained: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
+    filtered: defaultdict[_ListUse, set[_Filtered]] = field(default_factory=lambda: defaultdict(set))
+    began: dict[_ListUse, tuple[bytes, int | None]] = field(
+        default_factory=dict[_ListUse, tuple[bytes, int | None]]
+    )
+    excludes: dict[_Change, bool] = field(default_factory=dict[_Change, bool])
+
+
+_PROGRESS: Final = WeakKeyDictionary[object, _Progress]()
+
+
+def index_salts(core: CoalitionCore, home: Home, start: str, partition: str) -> list[str]:
+    """The salts that the index of a new version may have. A list keeps that of its last version, which comes first."""
+    start_id, salts = id_in_form(start, "start"), [subject_indexes.salt_of(start, partition)]
+    started = None if partition else core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
+    if started is None or started.body.asset not in _lists_named(core, "_listed"):
+        return salts
+    before = newest_version(core.coalitions, started.body.asset, "", started.header.realm)
+    indexes = (version.body.subjects for version in (before.records.values() if before else ()))
+    headings = (subject_indexes.heading_in(home, index) for index in indexes if index is not None)
+    return [*(heading.salt for heading in headings if heading is not None), *salts]
+
+
+def _lists_named(core: CoalitionCore, word: str) -> set[str]:
+    """The lists of all policies and owners' rules, in force or not, whose text contains `word`."""
+    holdings = [coalition.holdings for coalition in core.coalitions]
+    texts = {policy.body.rules for held in holdings for policy in held.every(Policy)}
+    texts |= {policy.body.rules for held in holdings for policy in held.every(OwnerPolicy)}
+    return {asset_id(core, name) for text in texts if word in text for name in _lists_in_rules(text)}
+
+
+@lru_cache(maxsize=256)
+def _lists_in_rules(text: str) -> frozenset[str]:
+    try:
+        terms = [term for rule in compile_rules(text).rules for term in rule.effects.obliges]
+    except DecodeError:
+        return frozenset()
+    return frozenset(str(term.parameters.get("list")) for term in terms if term.code in LISTS)
+
+
+def end_periods(core: CoalitionCore, home: Home) -> Iterator[bool | None]:
+    """Mark own versions out of date if the list that filtered them has excluded somebody since, and the period is over.
+
+    Does nothing if the node's disk was set back. Yields None so that other work gets its turn, and True at the end.
+    The newest version of the list must still exclude that person; a version that cannot be compared counts as
+    excluding. The period runs from the first exclusion, and is the shorter of those in the permit and in today's rules.
+    """
+    names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
+    revocations = sum(coalition.holdings.state.count("revocation") for coalition in core.coalitions)
+    progress = _PROGRESS.setdefault(core.coalitions, _Progress())
+    if progress.revocations != revocations:
+        # A report may have been withdrawn, although the list still excludes somebody.
+        progress = _PROGRESS[core.coalitions] = _Progress(
+            revocations, began=progress.began, excludes=progress.excludes
+        )
+    for asset in names:
+        versions = yield from _versions_of(core, asset)
+        for number, list_version in enumerate(versions, 1):
+            yield from _read_filtered(core, progress, list_version)
+            if number % READ_TOGETHER == 0:
+                yield None
+        if versions:
+            _add_regained(core, progress, versions)
+            yield from _end_periods_of_list(core, home, progress, versions)
+    yield True
+
+
+def _versions_of(core: CoalitionCore, asset: str) -> Generator[None, None, list[_ListVersion]]:
+    """The versions of an own list in all coalitions, the oldest first."""
+    by_slot: dict[Slot, _ListVersion] = {}
+    for coalition in core.coalitions:
+        for page in in_pages(partial(coalition.store.versions, coalition.coalition, asset), READ_TOGETHER):
+            for row in page:
+                if row.member != core.identity.member:
+                    continue
+                version, header = row.read(Actuation), row.read_header()
+                if version is None or header is None:
+                    continue
+                if version.subjects and not version.partition:
+                    slot = (row.member, asset, "", version.generation)
+                    content = None if version.content.bound_by == "nothing" else version.content.digest
+                    by_slot[slot] = _ListVersion(
+                        slot, row.at, header.realm, version.subjects, content, (coalition, row.id)
+                    )
+            yield
+    return [by_slot[slot] for slot in sorted(by_slot)]
+
+
+def _read_filtered(core: CoalitionCore, progress: _Progress, list_version: _ListVersion) -> Iterator[None]:
+    """Note the new records that name a version of a list as an input, also across a crossing."""
+    for coalition in core.coalitions:
+        used = (
+            *coalition.holdings.promoted_in(list_version.slot),
+            key_of(coalition.coalition, list_version.slot),
+        )
+        seen = progress.places[coalition, list_version]
+        places = sorted(coalition.store.readers(used) - seen)
+        for first in range(0, len(places), READ_TOGETHER):
+            for row in coalition.store.at_places(places[first : first + READ_TOGETHER]):
+                _add_filtered(coalition, progress, list_version, row)
+                seen.add(row.place)
+            yield
+
+
+def _add_filtered(
+    core: CoalitionCore, progress: _Progress, list_version: _ListVersion, row: FiledRecord
+) -> None:
+    """Note a record to which the list was applied, if it is an own extract or an own version that is still in date."""
+    if (row.kind, row.member) != ("actuation", core.identity.member):
+        return
+    version, header = row.read(Actuation), row.read_header()
+    if version is None or header is None or header.governance is None:
+        return
+    if _is_extract(version) or (header.outcome == "promoted" and not _is_out_of_date(core, row.id)):
+        for term in _obligations_with_list(core, header.governance.restrictions, list_version):
+            days = period_of(term.code, term.parameters)
+            use = _ListUse(list_version, term.code, header.realm)
+            progress.filtered[use].add(_Filtered(core, row.id, version.asset, days))
+
+
+def _is_extract(version: Actuation) -> bool:
+    return bool(source_of(version.asset)) or version.content.media_type == EXTRACT_TYPE
+
+
+def _is_out_of_date(core: CoalitionCore, version: bytes) -> bool:
+    return out_of_date(core.holdings, version, core.clock.now())
+
+
+def _obligations_with_list(
+    core: CoalitionCore, terms: Iterable[Obligation], list_version: _ListVersion
+) -> list[Obligation]:
+    lists = (term for term in terms if term.code in LISTS)
+    return [term for term in lists if asset_id(core, str(term.parameters.get("list"))) == list_version.asset]
+
+
+def _obligations_in_force(core: CoalitionCore, asset: str, list_version: _ListVersion) -> list[Obligation]:
+    policies = (policy for coalition in core.coalitions.present() for policy in coalition.policies)
+    return _obligations_with_list(
+        core, (term for policy in policies for term in list_obligations(policy, asset)), list_version
+    )
+
+
+def _add_regained(core: CoalitionCore, progress: _Progress, versions: Sequence[_ListVersion]) -> None:
+    """Note the versions between a backup and its restore that partners have sent back. The list that they read is lost.
+
+    They count as made under the list of the backup, if a rule in force can apply to their asset.
+    """
+    asset = versions[0].asset
+    for restore, coalition in product(core.restored.read(), core.coalitions):
+        find = partial(
+            coalition.store.of_kind, "actuation", member=core.identity.member, since=restore.backup
+        )
+        before = (restore.at + 1, b"")
+        while page := find(before=before):
+            before = (page[-1].header.at, page[-1].id)
+            promoted = (record for record in page if record.header.outcome == "promoted")
+            lost = (record for record in promoted if not restore.predates(record))
+            unread = (record.id for record in lost if (asset, record.id) not in progress.regained)
+            for version in coalition.holdings.get_all(unread, Actuation):
+                progress.regained.add((asset, version.id))
+                latest = min(version.header.at, restore.backup)
+                list_version = next(
+                    (older for older in reversed(versions) if older.at <= latest), versions[0]
+                )
+                for term in _obligations_in_force(core, version.body.asset, list_version):
+                    use = _ListUse(list_version, term.code, version.header.realm)
+                    progress.filtered[use].add(_Filtered(coalition, version.id, version.body.asset, None))
+
+
+def _end_periods_of_list(
+    core: CoalitionCore, home: Home, progress: _Progress, versions: Sequence[_ListVersion]
+) -> Iterator[None]:
+    """Fail the versions under one list whose period has ended. `versions` are those of the list, the oldest first.
+
+    A period begins with the first later version that newly excludes somebody whom the newest version still excludes.
+    A version that cannot be compared counts as excluding; one that was taken back is ignored. The period's length is
+    that in the permit or that in the rules in force, whichever is shorter; without either, nothing fails. For an
+    extract, the version made from it fails. It is left for a later call while the agent's request is open, up to a day.
+    """
+
+    @cache
+    def days_in_force(asset: str, code: str) -> int | None:
+        """A rule may have got its period later. The node cannot tell which rule applied, so all have to name one."""
+        terms = _obligations_in_force(core, asset, versions[0])
+        lengths = [period_of(code, term.parameters) for term in terms if term.code == code]
+        return None if None in lengths or not lengths else max(days or 0 for days in lengths)
+
+    def periods_of(outputs: Iterable[_Filtered], code: str) -> Iterator[tuple[_Filtered, int]]:
+        for output in outputs:
+            lengths = [days for days in (output.days, days_in_force(output.asset, code)) if days is not None]
+            if lengths:
+                yield output, min(lengths)
+
+    standing = [version for version in versions if not _is_taken_back(*version.record)]
+    now = core.clock.now()
+    up_to_date: dict[tuple[str, tuple[str, str]], set[_ListVersion]] = {}
+    for use, filtered in list(progress.filtered.items()):
+        applied, code, realm = use
+        if not filtered or applied.asset != versions[0].asset:
+            continue
+        realms = (realm, applied.realm)
+        if (code, realms) not in up_to_date:
+            visible = (version for version in standing if version.realm in realms)
+            up_to_date[code, realms] = yield from _since_last_exclusion(home, progress, visible, code)
+        if applied in up_to_date[code, realms]:
+            continue
+        periods = dict(periods_of(filtered, code))
+        if not periods:
+            continue
+        later = [version for version in standing if version.slot > applied.slot and version.realm in realms]
+        if not later or now < later[0].at + min(periods.values()) * DAY_S:
+            continue
+        if use not in progress.began or progress.began[use][0] != later[-1].index:
+            progress.began[use] = later[-1].index, (yield from _period_start(home, applied, later, code))
+        _, began = progress.began[use]
+        if not began:
+            continue
+        overdue = (output for output, days in periods.items() if now >= began + days * DAY_S)
+        ended = [output for output in overdue if not _is_in_use(output)]
+        for first in range(0, len(ended), FAILED_TOGETHER):
+            _mark_out_of_date(ended[first : first + FAILED_TOGETHER])
+            filtered.difference_update(ended[first : first + FAILED_TOGETHER])
+            yield
+
+
+def _since_last_exclusion(
+    home: Home, progress: _Progress, versions: Iterable[_ListVersion], code: str
+) -> Generator[None, None, set[_ListVersion]]:
+    """The versions of a list after which no change has excluded anybody. Each change is compared only once.
+
+    A change excludes if it adds to a deny list, removes from an allow list, or cannot be compared.
+    """
+    history = list(versions)
+    for place in range(len(history) - 1, 0, -1):
+        old, new = history[place - 1], history[place]
+        change = _Change(old.index, new.index, code)
+        if change not in progress.excludes:
+            progress.excludes[change] = _newly_excluded(home, old, new, code) != set()
+            yield
+        if progress.excludes[change]:
+            return set(history[place:])
+    return set(history)
+
+
+def _is_taken_back(core: CoalitionCore, version_id: bytes) -> bool:
+    version = core.holdings.get(version_id) if core.holdings.adverse_about({version_id}) else None
+    return version is not None and bool(taken_back(core.holdings, version))
+
+
+def _period_start(
+    home: Home, list_version: _ListVersion, later: Sequence[_ListVersion], code: str
+) -> Generator[None, None, int | None]:
+    """When a list first excluded somebody whom one version admitted, and whom the newest still excludes.
+
+    Returns None if there is nobody. A version that cannot be compared counts as one that excludes somebody.
+    To exclude is to add to a deny list, or to remove from an allow list. If the newest version cannot be compared, any
+    exclusion counts.
+    """
+    excluded_now = _newly_excluded(home, list_version, later[-1], code)
+    if excluded_now is not None and not excluded_now:
+        return None
+    for version in later:
+        yield
+        excluded = _newly_excluded(home, list_version, version, code)
+        if excluded is None:
+            log.warning("lists_not_compared", asset=list_version.asset, generation=list_version.slot[3])
+            return version.at
+        still_excluded = excluded if excluded_now is None else excluded & excluded_now
+        if still_excluded:
+            return version.at
+    return None
+
+
+def _newly_excluded(home: Home, old: _ListVersion, new: _ListVersion, code: str) -> set[bytes] | None:
+    """The hashes of the people whom `new` adds to a deny list or removes from an allow list; None if unknown."""
+    if old.index == new.index:
+        return set()
+    is_same_content = old.content is not None and old.content == new.content
+    try:
+        new_index = subject_indexes.listed(home, new.index, in_any_spelling=False)
+        old_index = subject_indexes.listed(home, old.index, in_any_spelling=False)
+    except ConfigError:
+        return set() if is_same_content else None
+    if new_index.key == old_index.key:
+        now, then = _split_hashes(new_index.hashes), _split_hashes(old_index.hashes)
+        return now - then if code == WITHOUT_LISTED else then - now
+    # Hashes under different keys cannot be compared. But everybody who is newly excluded has to be in this index.
+    candidates = new_index if code == WITHOUT_LISTED else old_index
+    return set() if not candidates.hashes or is_same_content else None
+
+
+def _split_hashes(hashes: bytes) -> set[bytes]:
+    return {hashes[at : at + LISTED_BYTES] for at in range(0, len(hashes), LISTED_BYTES)}
+
+
+def _mark_out_of_date(ended: Iterable[_Filtered]) -> None:
+    """Publish a failed verification of some versions, in each coalition that has a record of them."""
+    due: defaultdict[CoalitionCore, dict[bytes, VerifiedRecord[Actuation]]] = defaultdict(dict)
+    for filtered in ended:
+        for holder, version in _versions_affected(filtered):
+            for coalition, twin in with_twins(holder, version):
+                if not _is_out_of_date(coalition, twin.id):
+                    due[coalition][twin.id] = twin
+    for coalition, versions in due.items():
+        coalition.publish([report_out_of_date(coalition, version) for version in versions.values()])
+        for version in versions.values():
+            log.warning("version_out_of_date", asset=version.body.asset, actuation=version.id.hex())
+
+
+def _is_in_use(filtered: _Filtered) -> bool:
+    """Whether an agent may still make a version from an extract: its request is open, and under a day old."""
+    core, requests = filtered.core, filtered.core.coalitions.agent_requests
+    extract = core.holdings.get(filtered.id, Actuation) if source_of(filtered.asset) else None
+    request = requests.get(run_behind(core, extract.body).run) if extract and requests else None
+    return request is not None and request.outcome == "begun" and core.clock.now() < request.at + DAY_S
+
+
+def _versions_affected(filtered: _Filtered) -> Iterator[HeldVersion]:
+    """The version itself, or the version that an agent or a site has made from an extract."""
+    core, version = filtered.core, filtered.core.holdings.get(filtered.id, Actuation)
+    if version is None:
+        return
+    if not _is_extract(version.body):
+        yield core, version
+        return
+    run = run_behind(core, version.body).run
+    if not run:
+        return
+    # The node forgets requests before it forgets records. Then the run of the intent is all that is left.
+    requests = core.coalitions.agent_requests
+    request = requests.get(run) if requests is not None else None
+    for coalition in core.coalitions:
+        if request is None:
+            intents = coalition.store.asking(coalition.coalition, run=run, member=version.member)
+            results = only(Actuation, (record for intent in intents for record in work_on(coalition, intent)))
+        else:
+            results = coalition.holdings.get_all([bytes.fromhex(request.version)], Actuation)
+        yield from ((coalition, result) for result in results if result.header.outcome == "promoted")

@@ -1,0 +1,83 @@
+"""Runs a developer's local node until it is idle: `python -m comity.node.local_node start|resume HOME LOCK`.
+
+`comity.node.client.local_node` starts it and holds the lock, which is a file descriptor that this program inherits. The
+program brings the project's rules into force, runs the node, and says so in one line of JSON. If the node runs already,
+the program ends then.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.client.local_node import POLL_S, is_listening, local_node_at
+from comity.node.os_utils.process_lock import has_process, hold_process_lock
+from comity.protocol.errors import ComityError, ConfigError
+
+IDLE_S: Final = 600.0
+"""The node ends after so many seconds without a request."""
+
+
+def main(words: Sequence[str]) -> int:
+    action, home, lock = words[0], Path(words[1]), int(words[2])
+
+    def say(**fields: Any) -> None:
+        print(json.dumps(fields), flush=True)  # noqa: T201
+        # Nobody reads more, and the next process may look at the node.
+        os.dup2(2, 1)
+        os.close(lock)
+
+    try:
+        _run(action, home, say)
+    except ComityError as exc:
+        say(error=str(exc))
+        return 1
+    return 0
+
+
+def _run(action: str, home: Path, say: Any) -> None:
+    node = local_node_at(home)
+    if node is None:
+        raise ConfigError(f"{home} is not a local node directory.")
+    if action == "start":
+        from comity.node.local_node.project_rules import bring_into_force
+
+        bring_into_force(node)
+    while has_process(home):
+        if is_listening(home):
+            say(ready=True)
+            return
+        # It is ending.
+        time.sleep(POLL_S)
+    hold_process_lock(home / "process.lock")
+    import trio
+
+    from comity.gossip.no_peers import NoPeers
+    from comity.node.node_dir.node_directory import Home
+    from comity.node.run import read_home_contents, run_node
+    from comity.node.telemetry.log_lines import configure_log
+
+    contents = read_home_contents(Home(home))
+    configure_log(contents.config.log_level, sys.stderr, "json")
+
+    async def run() -> None:
+        await run_node(
+            contents,
+            ready=lambda _: say(ready=True),
+            make_transport=lambda _house, _handler: NoPeers(),
+            idle_s=IDLE_S,
+        )
+
+    trio.run(run)
+
+
+if __name__ == "__main__":
+    if os.fork():
+        # The process that has started this program does not wait until the node ends.
+        os._exit(0)
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,161 @@
+"""Founds a developer's local node on the project's policy, without reviews or sealing, and applies each later edit.
+
+Each change of the rules becomes a new epoch.
+"""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.attestation.policy.rules import examine
+from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import write_coalition
+from comity.node.coalition.epoch_signing import sign_draft
+from comity.node.coalition.governance_files import NamedPolicy, read_policies, read_taxonomy
+from comity.node.coalition.initial_policy import TAXONOMY_FILE
+from comity.node.coalition.next_epoch_drafts import draft_successor
+from comity.node.coalition.policy_templates import TAXONOMY_TEMPLATE
+from comity.node.maintenance.joining import join_coalition
+from comity.node.maintenance.new_coalition import NewCoalition, authority, found_coalition
+from comity.node.maintenance.new_node_directory import NewHome
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import write_file
+from comity.node.signing.context import Hand, now, passphrase_from
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.decision_inputs.code_reviews import CODE_REVIEW
+from comity.protocol.decision_inputs.vouchers import VOUCHER
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import AssetName
+
+DAYS: Final = 3_650
+"""How long the keys of a local node are valid. Nobody renews them."""
+NAME: Final = "local"
+MEMBER: Final = "local.test"
+"""The organization, if the rules name none. Nobody has a domain that ends in `.test` (RFC 6761)."""
+PURPOSE: Final = "development"
+"""The purpose of steps that name none, if the policy lists no purposes."""
+_EVERYTHING: Final = """\
+name = "local"
+rules = "policy.cedar"
+
+[[assets]]
+pattern = "*/**"
+data_class = "data"
+"""
+_PERMITTED: Final = """\
+@id("assets") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+"""
+
+
+def bring_into_force(node: LocalNode) -> None:
+    """Found the node's home, or make the rules that the project has now its next epoch.
+
+    Raises:
+        ConfigError: the rules have an error, which is named with its file and line. Then nothing has changed.
+    """
+    # The files may change while they are read. The next step then brings them into force again.
+    digest = node.rules_digest()
+    home = Home(node.home)
+    if not home.config.exists() or digest != node.digest_in_force():
+        member, wanted = _coalition_of(node)
+        if home.config.exists():
+            _begin_next_epoch(home, member, wanted)
+        else:
+            _found_home(home, member, wanted, observe=not node.ruled)
+    node.keep_digest(digest)
+
+
+def _found_home(home: Home, member: str, wanted: NewCoalition, *, observe: bool) -> None:
+    # A home is whole, or it is missing.
+    draft = Home(home.path.with_name(f"{home.path.name}.new"))
+    home.require_short()
+    shutil.rmtree(draft.path, ignore_errors=True)
+    policy = wanted.policies[0].policy
+    purpose = policy.purposes[0].name if policy.purposes else PURPOSE
+    listen = "/ip4/127.0.0.1/tcp/0"
+    settings = NewHome(member, "n1", listen, namespaces=(OUTSIDE,), purpose=purpose, observe=observe)
+    found_coalition(wanted, [(draft, settings)])
+    draft.path.rename(home.path)
+
+
+def _begin_next_epoch(home: Home, member: str, wanted: NewCoalition) -> None:
+    hand = Hand(home, passphrase_from(None))
+    if hand.config().member != member:
+        raise ConfigError(
+            f"The organization in the rules changed from {hand.config().member} to {member}. To start over"
+            f" with a new local node, delete {home.path}"
+        )
+    held = hand.coalition()
+    author = hand.organization(None, held.coalition)
+    file = draft_successor(held, author, now(), taxonomy=wanted.taxonomy, policies=wanted.policies)
+    file = sign_draft(file, author, read_card(home.card), now(), days=DAYS)
+    file = replace(file, records=(*file.records, *authority(hand, wanted)))
+    draft = home.path.with_name(f"{home.path.name}.toml")
+    write_coalition(draft, file)
+    joined = join_coalition(hand, draft, None)
+    if joined.problem:
+        raise ConfigError(f"The local node rejected the new rules: {joined.problem}")
+
+
+def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
+    """The name of the organization, and its coalition of one by the project's rules."""
+    place = node.rules if node.ruled else _write_default_rules(node.state / "everything")
+    taxonomy = place / TAXONOMY_FILE
+    if not taxonomy.is_file():
+        taxonomy = _write_default_rules(node.state / "everything") / TAXONOMY_FILE
+    classes = read_taxonomy(taxonomy)
+    sources = read_policies([place / POLICY_FILE])
+    domains = [AssetName.of_id(rule.pattern).member for source in sources for rule in source.policy.assets]
+    member = next((domain for domain in domains if "*" not in domain), MEMBER)
+    return member, NewCoalition(
+        name=NAME,
+        taxonomy=classes,
+        policies=[
+            NamedPolicy(file.name, _for_single_member(_without_reviews(file.policy), member))
+            for file in sources
+        ],
+        classes=(classes.classes[0].name,),
+        realms=(REALM,),
+        days=DAYS,
+    )
+
+
+def _without_reviews(policy: Policy) -> Policy:
+    """A policy without the rules that need a review or a voucher. A developer's own code and data have none."""
+    rules, sentences = policy.rules, dict(policy.sentences)
+    for passage in reversed(examine(rules).written):
+        if any(need.code in (CODE_REVIEW, VOUCHER) for need in passage.rule.effects.needs):
+            tokens = passage.statement.tokens
+            rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
+            sentences.pop(passage.rule.id, None)
+    return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
+
+
+def _for_single_member(policy: Policy, member: str) -> Policy:
+    """The policy for a coalition of one: `*/` in a pattern becomes the member, so only its own assets are covered.
+
+    It seals nothing: a developer's results stay in the node's folder, of which nobody has a backup.
+    """
+    assets = tuple(
+        msgspec.structs.replace(rule, pattern=f"{member}/{rule.pattern.removeprefix('*/')}")
+        if rule.pattern.startswith("*/")
+        else rule
+        for rule in policy.assets
+    )
+    return msgspec.structs.replace(policy, sealed=(), recognises=(), critical=(), assets=assets)
+
+
+def _write_default_rules(place: Path) -> Path:
+    """A folder with rules that cover everything and permit it, for a project without rules."""
+    place.mkdir(mode=0o700, exist_ok=True)
+    write_file(place / POLICY_FILE, _EVERYTHING.encode())
+    write_file(place / "policy.cedar", _PERMITTED.encode())
+    write_file(place / TAXONOMY_FILE, TAXONOMY_TEMPLATE.encode())
+    return place

@@ -1,0 +1,106 @@
+"""The doctor's checks of the web page: whether browsers reach it through the proxy, and can log in."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import ssl
+from http import HTTPStatus
+from typing import Any, Final, cast
+from urllib.parse import urlsplit
+
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning, wrong
+from comity.node.node_dir.oidc_client import Provider, ProviderError
+from comity.node.os_utils.outgoing_http import route_to
+from comity.protocol.errors import ConfigError
+
+TIMEOUT_S: Final = 5.0
+ANSWER_BYTES_MAX: Final = 4_096
+"""Bytes of an answer that are read. The page's refusals have a few hundred."""
+_PATH: Final = "/api/people"
+"""Without a session, only the page of a node answers it with `session_ended`."""
+
+
+def page(examined: Examination) -> list[DoctorFinding]:
+    """Ask for the page as a browser does, at the address that the settings state."""
+    config = examined.config
+    if config is None:
+        return [not_tried("page", "Requires valid settings.")]
+    if not config.page_listen:
+        return [ok("page", "The web UI is disabled, because `listen` is not set under [page].")]
+    if not config.page_address:
+        return [ok("page", f"The web UI is reachable only from this machine, at {config.page_listen}.")]
+    if not examined.runs:
+        return [not_tried("page", "Requires a running node.")]
+    problem = _problem(config.page_address, config.page_listen)
+    if problem:
+        command = f"comity config check --home {examined.home.word}"
+        return [warning("page", f"{config.page_address}: {problem}", command)]
+    return [ok("page", f"The web UI is reachable at {config.page_address}")]
+
+
+def login(examined: Examination) -> list[DoctorFinding]:
+    """Ask the provider that the settings name, as the page does."""
+    config = examined.config
+    if config is None:
+        return [not_tried("login", "Requires valid settings.")]
+    if not config.login_issuer:
+        return [
+            ok(
+                "login",
+                "Users can log in only with links from `comity page`, because `issuer` is not set under"
+                " [login].",
+            )
+        ]
+    try:
+        Provider(examined.home.path, config).try_client()
+    except ConfigError as exc:
+        return [wrong("login", exc)]
+    except ProviderError as exc:
+        return [warning("login", f"Users can currently log in only with links from `comity page`: {exc}")]
+    else:
+        text = (
+            "Users who are disabled at the provider lose access to the web UI within"
+            f" {config.login_recheck_s} seconds."
+        )
+        return [ok("login", f"The login provider {config.login_issuer} is responding. {text}")]
+
+
+def _problem(address: str, listen: str) -> str:
+    """Return why a browser does not reach the page; empty if it does."""
+    try:
+        status, refusal = _request_page(address)
+    except ssl.SSLCertVerificationError as exc:
+        return f"this machine doesn't trust the TLS certificate: {exc.verify_message}"
+    except socket.gaierror:
+        return "the hostname can't be resolved from this machine"
+    except (OSError, http.client.HTTPException, ConfigError) as exc:
+        return f"no response: {exc}"
+    if refusal.get("code") == "session_ended":
+        return ""
+    if refusal.get("code") == "host_wrong":
+        return f"{str(refusal.get('message')).removesuffix('.')}. {refusal.get('hint')}"
+    if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT):
+        return f"the reverse proxy returned HTTP {status} because it can't reach {listen}"
+    return f"the response (HTTP {status}) did not come from this node's web UI"
+
+
+def _request_page(address: str) -> tuple[int, dict[str, Any]]:
+    """Return the status of an answer, and the problem in it; empty if it has none.
+
+    Raises:
+        OSError, HTTPException, ConfigError: nobody answers.
+    """
+    route = route_to(urlsplit(address + _PATH), TIMEOUT_S)
+    try:
+        route.connection.request("GET", route.target, headers={"Origin": address})
+        answer = route.connection.getresponse()
+        data = answer.read(ANSWER_BYTES_MAX)
+    finally:
+        route.connection.close()
+    try:
+        body: Any = json.loads(data)
+    except ValueError:
+        body = None
+    return answer.status, cast("dict[str, Any]", body) if isinstance(body, dict) else {}

@@ -1,0 +1,219 @@
+"""`comity renew`: signs successors on the same terms, and gives them to the node.
+
+The running node only says what ends. The command signs, and only what the same key has signed before.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.credentials import widened
+from comity.attestation.authority.signing import key_id
+from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.node.client import pool_client
+from comity.node.client.expiry_schemas import Ending
+from comity.node.clock import DAY_S, HOUR_S
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.epoch_signing import certify, epoch_of
+from comity.node.maintenance.key_renewal import add_to_file, is_genuine
+from comity.node.node_dir import worker_tokens
+from comity.node.signing.context import BEFORE_S, Hand, body_of, credential_body, decoded, now
+from comity.node.signing.counterparts import known_records, revoked_by
+from comity.node.signing.credentials import sequence_number
+from comity.protocol.bodies.governance import Credential, NodeCertificate, OwnerPolicy
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+
+
+def next_end(ending: Ending) -> int:
+    """The end of a successor that lives as many days."""
+    life = ending.ends - ending.began
+    return now() + (round(life / DAY_S) * DAY_S or life)
+
+
+def signed_successors(
+    hand: Hand, author: Author, endings: Sequence[Ending]
+) -> list[tuple[Ending, SignedRecord, int]]:
+    """Sign for the organization in one coalition. Returns each ending with its successor and the new end.
+
+    Raises:
+        ConfigError: the organization has not signed a record, or has revoked it.
+    """
+    signed: list[tuple[Ending, SignedRecord, int]] = []
+    certificates = known_records(hand, "node_certificate", author.member)
+    node_key, consents = read_card(hand.home.card).node_key, [e for e in endings if e.kind == "consent"]
+    for ending in sorted(endings, key=lambda ending: ending.kind != "certificate"):
+        if ending.kind == "consent":
+            continue
+        record, end = _own_record(hand, ending), next_end(ending)
+        body: Any = decode_body(record)
+        if ending.is_default and getattr(body, "key", None) != node_key:
+            raise ConfigError(
+                f"Can't renew {ending.what}, because it was not issued for this node's current key. Restart"
+                " the node and try again."
+            )
+        if ending.is_default and ending.kind == "certificate":
+            number = 1 + max(other.header.number for other in (record, *certificates))
+            days = round((end - now()) / DAY_S)
+            certificates.append(certify(author, read_card(hand.home.card), now(), days=days, number=number))
+            signed.append(
+                (ending, certificates[-1], decode_body(certificates[-1], NodeCertificate).not_after)
+            )
+            continue
+        if ending.is_default:
+            end = _with_certificate(ending, certificates, body) or end
+        signed.append((ending, _successor(author, record, end), end))
+    if consents:
+        policy, ends = _extended_consents(author, _own_record(hand, consents[0]), consents)
+        signed += ((ending, policy, ends[ending.name]) for ending in consents)
+    return signed
+
+
+def _own_record(hand: Hand, ending: Ending) -> SignedRecord:
+    record, file = decoded(base64.b64decode(ending.record), ending.what), hand.coalition()
+    member = hand.config().member
+    is_own = (
+        record.header.key in map(key_id, file.keys_of(member)) and record.header.coalition == file.coalition
+    )
+    if not is_own or not is_genuine(record, _directory(hand)):
+        raise ConfigError(f"None of the current keys of {member} signed {ending.what}.")
+    if record.id in revoked_by(hand, member):
+        raise ConfigError(f"Can't renew {ending.what}, because it has been revoked.")
+    return record
+
+
+def _directory(hand: Hand, credential: SignedRecord | None = None) -> KeyDirectory:
+    """The members' keys, and those of a credential's chain."""
+    if credential is None:
+        directory = KeyDirectory()
+        directory.admit_members(epoch_of(hand.coalition().epochs[-1]).members)
+        return directory
+    above = credential.header.authority
+    directory = _directory(hand, hand.record(above.hex()) if above is not None else None)
+    directory.admit(verify(credential, directory))
+    return directory
+
+
+def _with_certificate(ending: Ending, certificates: Sequence[SignedRecord], credential: Credential) -> int:
+    """If the node's credential has lasted as long as a certificate: the end of a later one. Otherwise 0."""
+    bodies = [decode_body(record, NodeCertificate) for record in certificates]
+    if not any(abs(body.not_after - ending.ends) < HOUR_S for body in bodies):
+        return 0
+    ends = (body.not_after for body in bodies if body.key == credential.key and body.not_before <= now())
+    return max((end for end in ends if end > max(now(), ending.ends + HOUR_S)), default=0)
+
+
+def _extended_consents(
+    author: Author, record: SignedRecord, endings: Sequence[Ending]
+) -> tuple[SignedRecord, dict[str, int]]:
+    """The owner policy with its rules and its other consents as they are, and the new ends by data class."""
+    body, ends = body_of(record, OwnerPolicy, "an owner policy"), {e.name: next_end(e) for e in endings}
+    consents = tuple(
+        msgspec.structs.replace(consent, until=ends.get(consent.data_class, consent.until))
+        for consent in body.consents
+    )
+    renewed = msgspec.structs.replace(body, salt=NO_SALT, consents=consents)
+    # The next number, so that it never outranks an owner policy that this node lacks.
+    number = record.header.number + 1
+    return author.write("owner_policy", renewed, now(), name=record.header.name, number=number), ends
+
+
+def _successor(author: Author, record: SignedRecord, end: int, begin: int = 0) -> SignedRecord:
+    body, header = decode_body(record), record.header
+    changes: dict[str, Any] = {"salt": NO_SALT, "not_after": end}
+    if hasattr(body, "not_before"):
+        changes["not_before"] = max(begin, now() - BEFORE_S)
+    subject = header.subject
+    if isinstance(body, Credential):
+        # Only a renewal has a subject. `credential issue --previous` leaves it empty.
+        changes["previous"], subject = record.id, (record.id,)
+    return author.write(
+        header.kind,
+        msgspec.structs.replace(body, **changes),
+        now(),
+        subject=subject,
+        outcome=header.outcome,
+        name=header.name,
+        number=max(sequence_number(), header.number + 1) if header.number else 0,
+        realm=header.realm,
+    )
+
+
+def deliver(hand: Hand, records: Sequence[SignedRecord], *, is_running: bool) -> None:
+    """Give records to the node. Certificates also go into the coalition file, and so does all for a stopped node.
+
+    Raises:
+        ConfigError: the file cannot be written.
+        NodeError: the running node does not take a record.
+    """
+    unique = list({record.id: record for record in records}.values())
+    for_file = [record for record in unique if record.header.kind == "node_certificate" or not is_running]
+    if for_file:
+        add_to_file(hand.home, hand.coalition(), read_card(hand.home.card), for_file)
+    if is_running:
+        for record in unique:
+            hand.deliver(record, None)
+
+
+def renew_as_holder(hand: Hand, ending: Ending, key: Path) -> tuple[SignedRecord, int]:
+    """Sign a delegation, review or approval again, under the newest credential of the key that signed it.
+
+    Raises:
+        ConfigError: the key is another one, or its credential allows no later end.
+        NodeError: the node does not answer, or does not take the record.
+    """
+    record = decoded(base64.b64decode(ending.record), ending.what)
+    earlier = hand.record((record.header.authority or b"").hex())
+    signer = credential_body(earlier)
+    rows = (row for row in hand.reader().credentials() if row["state"] == "in force")
+    own = [row for row in rows if row["subject"] == signer.subject and row["not_after"] > ending.ends]
+    if not own:
+        raise ConfigError(
+            f"The renewal can't extend past the credential for {signer.subject}, under which the original"
+            " record was signed. Renew that credential first."
+        )
+    above = hand.credential(max(own, key=lambda row: row["not_after"])["credential"])
+    author, limits = hand.holder(key, above), credential_body(above)
+    if record.header.key != author.signer.key_id or not is_genuine(record, _directory(hand, earlier)):
+        raise ConfigError(
+            f"The original record was not signed with the key {key}. A renewal must be signed with the same"
+            " key as the record that it renews."
+        )
+    end = min(next_end(ending), limits.not_after)
+    successor = _successor(author, record, end, limits.not_before)
+    if ending.kind == "credential" and (bound := widened(credential_body(successor), limits)):
+        raise ConfigError(
+            f"The renewed credential would exceed the current permissions of {signer.subject} ({bound})."
+        )
+    hand.deliver(successor, None)
+    return successor, end
+
+
+def renew_offer(hand: Hand, ending: Ending) -> int:
+    """Have the node check and offer the same table again, with the same options.
+
+    Raises:
+        ConfigError, NodeError: the table is unknown, or no longer fits its terms.
+    """
+    client = hand.operator()
+    forms = (offer.form for offer in pool_client.own_offers(client) if offer.table == ending.name)
+    form = next(forms, None)
+    if form is None:
+        raise ConfigError(
+            "This node has no record of the source table for this offer. Offer the table again."
+        )
+    return pool_client.offer(client, form).entry.until
+
+
+def renew_token(hand: Hand, ending: Ending) -> int:
+    """Let a worker keep its token."""
+    end = next_end(ending)
+    worker_tokens.extend(hand.home, ending.name, now(), end)
+    return end

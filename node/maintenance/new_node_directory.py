@@ -1,0 +1,168 @@
+"""Makes a node directory for `comity init` and `comity node init`: keys, tokens, settings, and the card."""
+
+from __future__ import annotations
+
+import ipaddress
+from dataclasses import dataclass
+from pathlib import Path
+
+from comity.node.client.audit_mode_file import EVERYTHING, Observed
+from comity.node.coalition.cards import Card, read_card, write_card
+from comity.node.maintenance.own_address import card_addresses
+from comity.node.node_dir.address import is_local, listen_address
+from comity.node.node_dir.config import Config, write_config
+from comity.node.node_dir.keystore import (
+    Passphrase,
+    companion,
+    create_key,
+    is_encrypted,
+    load_key,
+    load_public,
+    write_companion,
+)
+from comity.node.node_dir.node_directory import (
+    NODE_KEY,
+    ORGANIZATION_KEY,
+    TRANSPORT_KEY,
+    Home,
+    write_observed,
+)
+from comity.node.node_dir.remembered_devices import remember
+from comity.node.node_dir.signing_devices import Device, KeyName, key_place
+from comity.node.node_dir.tokens import make_tokens
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class NewHome:
+    """The values from which a home is made.
+
+    Attributes:
+        node: the node's name under the organization, e.g. `n1`, or its whole SPIFFE id.
+        listen: empty for a node that opens no port.
+        addresses: the values of `--address`. If empty, the card gets `listen`, if that names one host and port.
+        namespaces: domains of the organization beside `member`.
+        organization_key: a key file outside of the home, or a device.
+        encrypt: whether a new organization key is encrypted.
+        observe: whether all assets are under observation at first.
+    """
+
+    member: str
+    node: str
+    listen: str
+    addresses: tuple[str, ...] = ()
+    namespaces: tuple[str, ...] = ()
+    purpose: str = ""
+    organization_key: KeyName | None = None
+    encrypt: bool = False
+    observe: bool = False
+    require_published_rules: bool = False
+
+
+def require_new(home: Home, wanted: NewHome) -> Config:
+    """Check that a home can be made, before anything is. Return its settings.
+
+    Raises:
+        ConfigError: the home has a node already, or a value is not valid.
+    """
+    if home.config.exists():
+        raise ConfigError(
+            f"{home.config} already exists, so this directory already contains a node. Nothing was changed."
+        )
+    node = (
+        wanted.node if wanted.node.startswith("spiffe://") else f"spiffe://{wanted.member}/node/{wanted.node}"
+    )
+    try:
+        listen = wanted.listen and listen_address(wanted.listen)
+    except ValueError as exc:
+        raise ConfigError(str(exc)) from exc
+    card_addresses(wanted.addresses)
+    return Config(
+        member=wanted.member,
+        node=node,
+        listen=listen,
+        purpose=wanted.purpose,
+        require_published_rules=wanted.require_published_rules,
+    )
+
+
+def make_home(home: Home, wanted: NewHome, passphrase: Passphrase) -> tuple[Card, list[str]]:
+    """Make a home. Return its card, and notes for the user.
+
+    Raises:
+        ConfigError: as `require_new`.
+    """
+    config, notes = require_new(home, wanted), list[str]()
+    addresses = (
+        card_addresses(wanted.addresses) if wanted.addresses else _addresses_from_listen(config.listen, notes)
+    )
+    if addresses and is_local(config.listen):
+        notes.append(
+            "The node is reachable only from this machine. To change that, run: comity node start --address"
+            " HOST:PORT"
+        )
+    place = key_place(wanted.organization_key) if wanted.organization_key is not None else None
+    if isinstance(place, Device):
+        if wanted.encrypt:
+            raise ConfigError(
+                "--encrypt applies only to key files, but this key is stored in a signing device. Omit"
+                " --encrypt."
+            )
+        place.check()
+    home.create()
+    organization = _organization_key(home, place, passphrase, encrypt=wanted.encrypt)
+    node_key = create_key(home.key(NODE_KEY))
+    transport = create_key(home.key(TRANSPORT_KEY))
+    make_tokens(home)
+    card = Card(
+        member=wanted.member,
+        namespaces=tuple(sorted({wanted.member, *wanted.namespaces})),
+        organization_key=organization,
+        node=config.node,
+        node_key=node_key.public,
+        transport_key=transport.public.value,
+        addresses=addresses,
+    )
+    write_card(home.card, card)
+    if wanted.observe:
+        write_observed(home, Observed((EVERYTHING,)))
+    # The settings are written last: a home that has them is complete.
+    write_config(home.config, config)
+    return read_card(home.card), notes
+
+
+def _addresses_from_listen(listen: str, notes: list[str]) -> tuple[str, ...]:
+    """Return `listen` for the card, or nothing if it has no fixed port or names no single host; a note says which."""
+    _, kind, host, _, port = listen.split("/")
+    if port == "0":
+        notes.append(
+            "The port changes on every start, so the node's card lists no address. This node must initiate"
+            " connections to the other nodes."
+        )
+        return ()
+    if kind.startswith("ip") and ipaddress.ip_address(host).is_unspecified:
+        notes.append(
+            "The node listens on all interfaces, so its card lists no address. To add one, run: comity node"
+            " start --address HOST:PORT"
+        )
+        return ()
+    return (listen,)
+
+
+def _organization_key(
+    home: Home, place: Path | Device | None, passphrase: Passphrase, *, encrypt: bool
+) -> PublicKey:
+    """Return the organization's public key: from the file or the device that is named, or from a new key."""
+    if isinstance(place, Device):
+        remember(home, place)
+        write_companion(home.key(ORGANIZATION_KEY), place.public)
+        return place.public
+    path = place or home.key(ORGANIZATION_KEY)
+    if (path.exists() or place is not None) and companion(path).exists():
+        # This needs no passphrase, and the private key may be offline.
+        return load_public(companion(path))
+    if path.exists():
+        return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public
+    secret = passphrase(path) if encrypt else None
+    return create_key(path, passphrase=secret).public

@@ -1,0 +1,127 @@
+"""The folder `proposals` of a home: a coalition file for each proposal of the next epoch.
+
+A running node writes the files, so that people can look at a proposal and sign it (`comity coalition sign`). It takes
+the signatures from there, and reads the drafts again when it starts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import structlog
+
+from comity.attestation.authority.signing import merge_signatures
+from comity.attestation.state_machines.next_epoch import Draft
+from comity.node.coalition.coalition_file import (
+    CoalitionFile,
+    MemberEntry,
+    NodeEntry,
+    read_coalition,
+    write_coalition,
+)
+from comity.node.coalition.file_verification import newcomers_of
+from comity.node.node_dir.node_directory import Home
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.errors import ConfigError, DecodeError, VerificationError
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+
+if TYPE_CHECKING:
+    from comity.node.core.core import CoalitionCore
+
+log = structlog.get_logger("comity.node")
+
+
+def proposal_file(home: Home, draft: bytes) -> Path:
+    return home.proposals / f"{draft.hex()[:16]}.toml"
+
+
+def files_of(core: CoalitionCore, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
+    """By draft id, the home's `file` with each proposal that follows its last epoch. Runs in the worker's thread."""
+    newest = file.epochs[-1].id if file.epochs else None
+    drafts = (draft for draft in core.choosing.drafts if draft.verified.body.previous == newest)
+    return {draft.record.id: _file_with_draft(core, file, draft) for draft in drafts}
+
+
+def _file_with_draft(core: CoalitionCore, file: CoalitionFile, draft: Draft) -> CoalitionFile:
+    body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
+    records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
+    listed = {entry.id: entry for entry in file.members}
+    for member in body.members:
+        nodes = listed[member.id].nodes if member.id in listed else _nodes(signed, member.id)
+        listed[member.id] = MemberEntry(member.id, member.keys, member.namespaces, nodes)
+    return CoalitionFile(
+        file.name, draft.started, tuple(listed.values()), tuple(records.values()), draft.record
+    )
+
+
+def _nodes(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, ...]:
+    """The nodes of a newcomer, each with the keys of its newest certificate. The newcomer may have been here before."""
+    nodes: dict[str, NodeEntry] = {}
+    for record in sorted(records, key=lambda record: (record.header.at, record.header.number)):
+        body = decode_body(record) if record.header.member == member else None
+        if isinstance(body, NodeCertificate):
+            nodes[body.node] = NodeEntry(body.node, body.key, body.transport_key, ())
+    return tuple(nodes.values())
+
+
+def keep_proposals(home: Home, files: Mapping[bytes, CoalitionFile]) -> list[SignedRecord]:
+    """Write the files of all proposals, and delete those of the others. Returns drafts that were signed in their file.
+
+    Raises:
+        ConfigError: a file cannot be written.
+    """
+    if not files and not home.proposals.exists():
+        return []
+    home.proposals.mkdir(mode=0o700, exist_ok=True)
+    signed: list[SignedRecord] = []
+    for draft, file in files.items():
+        path = proposal_file(home, draft)
+        united = _united(_read_if_sound(path), file)
+        if united.draft is not None and file.draft is not None and united.draft != file.draft:
+            signed.append(united.draft)
+        if united != _read_if_sound(path):
+            write_coalition(path, united)
+    kept = {proposal_file(home, draft) for draft in files}
+    for path in set(home.proposals.glob("*.toml")) - kept:
+        path.unlink(missing_ok=True)
+    return signed
+
+
+def _united(known: CoalitionFile | None, file: CoalitionFile) -> CoalitionFile:
+    """The file with the signatures, records and addresses that an earlier copy has beyond it."""
+    if known is None or known.draft is None or file.draft is None or known.draft.id != file.draft.id:
+        return file
+    members = {entry.id: entry for entry in file.members}
+    for entry in known.members:
+        if entry.id in members and len(entry.nodes) >= len(members[entry.id].nodes):
+            members[entry.id] = replace(members[entry.id], nodes=entry.nodes)
+    records = {record.id: record for record in (*file.records, *known.records)}
+    draft = merge_signatures(file.draft, known.draft)
+    return replace(file, members=tuple(members.values()), records=tuple(records.values()), draft=draft)
+
+
+def _read_if_sound(path: Path) -> CoalitionFile | None:
+    if not path.exists():
+        return None
+    try:
+        return read_coalition(path)
+    except ConfigError as exc:
+        log.warning("proposal_unreadable", detail=str(exc))
+        return None
+
+
+def resume_proposals(core: CoalitionCore, home: Home) -> None:
+    """Take the drafts that an earlier process kept in the home. Those that are over are ignored."""
+    for path in sorted(home.proposals.glob("*.toml")):
+        file = _read_if_sound(path)
+        if file is None or file.draft is None:
+            continue
+        newcomers = newcomers_of(file)
+        try:
+            core.choosing.take(file.draft, [r for r in file.records if r.header.member in newcomers])
+        except (VerificationError, DecodeError) as exc:
+            log.info("proposal_over", file=path.name, detail=str(exc))

@@ -1,0 +1,101 @@
+"""Converts causes, needs and obligations between records and the API, picks a policy's sentence, and checks codes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final
+
+import msgspec
+
+from comity.node.client.problems import Refused
+from comity.node.client.reason_schemas import GovernanceForm, TermForm
+from comity.node.messages.escaping import visible_word
+from comity.node.messages.reason_text import cause_sentence, need_sentence, obligation_sentence
+from comity.protocol.bodies.outcome import Cause, Need, Obligation
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.serialization.name_escaping import assets_as_written, column_spelled
+
+_NONE: Final[Mapping[str, str]] = MappingProxyType({})
+ROWS_BY_MISSING: Final = "rows_by_missing"
+"""The only cause that names a rule and is not the reason of that rule: the policy cannot be carried out."""
+
+
+def obligation_form(term: Obligation) -> TermForm:
+    parameters = dict(term.parameters)
+    return TermForm(
+        term.code, parameters, message=assets_as_written(obligation_sentence(term.code, parameters))
+    )
+
+
+def need_form(need: Need) -> TermForm:
+    parameters = dict(need.parameters)
+    return TermForm(need.code, parameters, message=assets_as_written(need_sentence(need.code, parameters)))
+
+
+def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
+    """A cause with its sentence. The policy's `sentences`, by rule id, come before those of causes.json."""
+    parameters = dict(cause.parameters)
+    sentence = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
+    sentence = sentence or assets_as_written(cause_sentence(cause.code, parameters))
+    if "column_classes" in parameters:
+        sentence = sentence or "a rule does not allow these columns in this asset"
+        sentence = f"{sentence} ({_class_origins_phrase(parameters)})"
+    return TermForm(cause.code, parameters, cause.rule, sentence)
+
+
+def _class_origins_phrase(parameters: Mapping[str, int | str]) -> str:
+    """Say which classes have followed the columns of a cause, and from which assets."""
+    classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
+    phrase = f"class {', '.join(map(visible_word, classes))}"
+    origins = ", ".join(visible_word(assets_as_written(asset)) for asset in assets if asset)
+    return f"{phrase}, inherited from {origins or 'its inputs'}"
+
+
+def require_code(what: str, text: str) -> None:
+    """Refuse a text that is not a code, in words for the person who typed it.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    if re.fullmatch(r"[a-z][a-z0-9_]{0,63}", text) is None:
+        error = (
+            f"{what.capitalize()} {text!r:.80} is not a valid code. Use up to 64 lowercase letters, digits,"
+            " and underscores, starting with a letter, such as row_count_wrong."
+        )
+        raise Refused("form_invalid", error, 422)
+
+
+def cause_of(term: TermForm) -> Cause:
+    """Convert a reason that a program gives to this node into the cause for a record, with at most eight parameters.
+
+    A parameter may be the name of a column, with line breaks and longer than a cause can hold. It is then shortened.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    require_code("the cause", term.code)
+    parameters = {
+        name: column_spelled(value)[:NAME_BYTES_MAX] if isinstance(value, str) else value
+        for name, value in list(term.parameters.items())[:8]
+    }
+    raw = {"code": term.code, "rule": term.rule, "parameters": parameters}
+    try:
+        return msgspec.convert(raw, Cause, strict=True)
+    except msgspec.ValidationError as exc:
+        raise Refused("form_invalid", f"Invalid cause {term.code[:64]!r}: {exc}", 422) from exc
+
+
+def governance_form(state: GovernanceState) -> GovernanceForm:
+    return GovernanceForm(
+        tier=state.tier,
+        realm=state.realm,
+        owners=list(state.owners),
+        purpose=state.purpose,
+        weight=state.weight,
+        data_classes=list(state.data_classes),
+        authority_classes=list(state.authority_classes),
+        restrictions=[obligation_form(term) for term in state.restrictions],
+    )

@@ -1,0 +1,837 @@
+"""Defines, reads, checks and writes the settings of `node.toml`, with their defaults and limits.
+
+The node reads and checks the whole file before anything starts.
+An unknown key is an error, because it was meant to do something. Every error names the file, the line, the key, and the
+allowed values. To add a setting, add a field to `Config`.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import MISSING, dataclass, field, fields, replace
+from functools import lru_cache
+from ipaddress import ip_address
+from pathlib import Path
+from types import MappingProxyType
+from typing import Annotated, Any, Final, Literal, TypeAlias, get_args
+from urllib.parse import urlsplit
+
+import msgspec
+
+from comity.node.node_dir.address import (
+    ADDRESSES_MAX,
+    BIND_FORM,
+    FORM,
+    LOOPBACK_FORM,
+    PAGE_FORM,
+    WEBHOOK_FORM,
+    bind_address,
+    dial_addresses,
+    host_and_port,
+    host_name,
+    listen_address,
+    loopback_address,
+    page_origin,
+    webhook_url,
+)
+from comity.node.node_dir.private_files import read_toml, write_file
+from comity.protocol.serialization.identifiers import Code, MemberId, SpiffeId, member_of
+from comity.protocol.serialization.toml_document import (
+    SETTINGS,
+    Field,
+    MisfitError,
+    TomlDocument,
+    TomlFormat,
+    fields_of,
+    parse_toml,
+)
+from comity.protocol.serialization.toml_values import DIGEST, digest_of, literal, quote
+
+CONFIG_BYTES_MAX: Final = 65_536
+"""Settings written by hand, with addresses of every peer."""
+WAIT_S_MAX: Final = 600
+"""The longest that one call of the local API may wait."""
+PEERS_MAX: Final = 256
+"""Peers whose addresses may be overridden. A node connects to as many."""
+SHARES_BYTES_MAX: Final = 10**15
+"""A petabyte: more than a node's disk, and exact as a number in JSON."""
+WITHHELD_DAYS_MAX: Final = 3_650
+SESSION_HOURS_MAX: Final = 30 * 24
+PATH_BYTES_MAX: Final = 1_024
+NAMES_MAX: Final = 32
+"""Names in one certificate: a node has a few names and addresses."""
+WITNESSES_MAX: Final = 16
+"""Outside witnesses. Their lines have to fit a note beside those of the members."""
+GOOGLE: Final = "https://accounts.google.com"
+_NO_GROUPS: Final = ("email", "emails", "mail", "name", "preferred_username", "unique_name", "upn")
+"""Claims that people can change, or that pass to another person."""
+
+Security: TypeAlias = Literal["noise", "tls"]
+LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
+LogFormat: TypeAlias = Literal["auto", "json", "words"]
+
+
+def _path(value: Any) -> Path:
+    text = msgspec.convert(value, str)
+    if not 1 <= len(text.encode()) <= PATH_BYTES_MAX or "\0" in text:
+        raise ValueError("the path is empty, too long, or contains a null character")
+    return Path(text)
+
+
+def _or_empty(read: Callable[[str], object]) -> Callable[[Any], str]:
+    """Read text that may be empty, which turns something off."""
+    return lambda value: "" if value == "" else str(read(msgspec.convert(value, str)))
+
+
+@_or_empty
+def _code(text: str) -> str:
+    return msgspec.convert(text, Code)
+
+
+def _list_reader(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
+    """Read a list of at most `NAMES_MAX` strings."""
+
+    def read_all(value: Any) -> tuple[str, ...]:
+        listed = msgspec.convert(value, tuple[str, ...])
+        if len(listed) > NAMES_MAX:
+            raise ValueError(f"too many {what} ({len(listed)})")
+        return tuple(str(read(text)) for text in listed)
+
+    return read_all
+
+
+def _listen(value: Any) -> str:
+    address = _or_empty(listen_address)(value)
+    if address.startswith("/dns"):
+        raise ValueError(
+            f"{value!r}: use an IP address of this machine (or 0.0.0.0 for all interfaces) instead of a"
+            " hostname"
+        )
+    return address
+
+
+def _addresses(value: Any) -> tuple[str, ...]:
+    if value == []:
+        raise ValueError("the list of addresses is empty")
+    return dial_addresses(value)
+
+
+def _url(value: Any) -> str:
+    return webhook_url(msgspec.convert(value, str))
+
+
+@_or_empty
+def _proxy(text: str) -> str:
+    if re.fullmatch(r"http://([\w.%+~-]+@)?([\w.-]{1,253}|\[[0-9a-fA-F:]+\]):\d{1,5}/?", text, re.ASCII):
+        with suppress(ValueError):
+            if urlsplit(text).port:
+                return text
+    # The text may hold a password, so it is not quoted.
+    raise ValueError("invalid proxy URL (put any password in `proxy_password_file`, not in the URL)")
+
+
+def _printable_text(text: str) -> str:
+    if not text or not text.isprintable():
+        raise ValueError("the value is empty or contains non-printable characters")
+    return text
+
+
+def _verifier_key(value: Any) -> str:
+    # Most commands need no cryptography, which is slow to import.
+    from comity.attestation.logs.notes import parse_verifier
+
+    return str(parse_verifier(msgspec.convert(value, str)))
+
+
+_Flag: TypeAlias = Annotated[bool, TomlFormat("true or false")]
+_Url: TypeAlias = Annotated[str, TomlFormat(WEBHOOK_FORM, _or_empty(webhook_url))]
+
+
+@dataclass(frozen=True, slots=True)
+class NamedWitness:
+    """An outside witness: its verifier key, its submission prefix, and its monitoring prefix if that is another URL."""
+
+    key: Annotated[str, TomlFormat("the witness's verifier key", _verifier_key)]
+    url: Annotated[str, TomlFormat(WEBHOOK_FORM, _url)]
+    monitor: _Url = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Example:
+    """A value that a new file shows in a comment while the key has its default. Earlier releases then read the file."""
+
+    value: str | int | tuple[str | NamedWitness, ...]
+
+
+_PATH_FORM: Final = f"at most {PATH_BYTES_MAX} bytes"
+_PathText: TypeAlias = Annotated[str, TomlFormat(f"a file path ({_PATH_FORM})", _or_empty(_path))]
+_PemPath: TypeAlias = Annotated[str, TomlFormat(f"the path to a PEM file ({_PATH_FORM})", _or_empty(_path))]
+_Loopback: TypeAlias = Annotated[str, TomlFormat(LOOPBACK_FORM, _or_empty(loopback_address))]
+_Words: TypeAlias = Annotated[
+    tuple[str, ...],
+    TomlFormat(f"a list of at most {NAMES_MAX} strings", _list_reader(_printable_text, "strings")),
+]
+_WaitSeconds: TypeAlias = Annotated[
+    int, msgspec.Meta(ge=0, le=WAIT_S_MAX), TomlFormat(f"an integer from 0 to {WAIT_S_MAX}")
+]
+_Peer: TypeAlias = Annotated[
+    SpiffeId, TomlFormat("a node's SPIFFE ID, such as `spiffe://clinic-south.example/node/n1`")
+]
+_PeerAddresses: TypeAlias = Annotated[
+    tuple[str, ...], TomlFormat(f"a list of 1 to {ADDRESSES_MAX} addresses in the form {FORM}", _addresses)
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Config:
+    """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
+
+    The file has the settings whose names begin with `wait_`, `page_`, `login_`, `notify_`, `openlineage_`,
+    `workers_`, `agents_`, `results_` or `witness_` in tables of these names. An empty string turns something off.
+
+    Raises:
+        ConfigError: a value is not what it has to be.
+    """
+
+    member: Annotated[
+        MemberId,
+        TomlFormat("the organization's domain in lowercase, such as `clinic-north.example`"),
+        "The organization that this node belongs to.",
+    ]
+    node: Annotated[
+        SpiffeId,
+        TomlFormat(
+            "a SPIFFE ID in the organization's domain, such as `spiffe://clinic-north.example/node/n1`"
+        ),
+        "The ID of this node, as it appears in the node's certificate.",
+    ]
+    listen: Annotated[
+        str,
+        TomlFormat(FORM, _listen),
+        (
+            "The address on which the node listens for other nodes. A node that listens on 127.0.0.1 is"
+            " reachable only from this machine."
+        ),
+        'If set to "", the node opens no port for other nodes and makes only outbound connections.',
+    ] = "/ip4/127.0.0.1/tcp/4001"
+    proxy: Annotated[
+        str,
+        TomlFormat("http://HOST:PORT or http://USER@HOST:PORT", _proxy),
+        "The HTTP proxy that the node uses to connect to other nodes, except for hosts listed in NO_PROXY.",
+        (
+            "If not set, the node connects directly, and falls back to HTTPS_PROXY only if the direct"
+            " connection fails or takes more than a second."
+        ),
+        _Example("http://comity@proxy.clinic-north.example:3128"),
+    ] = ""
+    proxy_password_file: Annotated[
+        _PathText,
+        (
+            "The file that contains the proxy user's password, relative to the node directory. This file is"
+            " not included in backups."
+        ),
+        _Example("proxy.password"),
+    ] = ""
+    security: Annotated[
+        Security,
+        TomlFormat('"noise" or "tls"'),
+        (
+            'The protocol that encrypts connections between nodes. Use "tls" instead of "noise" only if'
+            " all nodes use it."
+        ),
+    ] = "noise"
+    gossip: Annotated[
+        _Flag,
+        (
+            "Whether to announce new records to other nodes through the gossip protocol. If false, records"
+            " take a few seconds longer to reach them."
+        ),
+    ] = True
+    relay_tables: Annotated[
+        _Flag,
+        "Whether this node relays shared tables between members that can't reach each other directly.",
+        "The node can't read the tables that it relays and doesn't store them.",
+        _Example(value=True),
+    ] = False
+    shares_bytes_max: Annotated[
+        int,
+        msgspec.Meta(ge=0, le=SHARES_BYTES_MAX),
+        TomlFormat(f"an integer from 0 to {SHARES_BYTES_MAX}"),
+        "The maximum disk space, in bytes, that the node may use to store the tables that it shares.",
+        _Example(20_000_000_000),
+    ] = 20_000_000_000
+    store: Annotated[
+        Path,
+        TomlFormat(f"a file path ({_PATH_FORM})", _path),
+        (
+            "The database file that stores all records, relative to the node directory. Only one process"
+            " can use it at a time."
+        ),
+    ] = Path("store.sqlite3")
+    log_level: Annotated[
+        LogLevel,
+        TomlFormat('"debug", "info", "warning", or "error"'),
+        'The minimum log level: "debug", "info", "warning", or "error".',
+    ] = "info"
+    log_format: Annotated[
+        LogFormat,
+        TomlFormat('"auto", "json", or "words"'),
+        (
+            'The log format: "json", "words" (human-readable text), or "auto", which uses "words"'
+            ' in a terminal and "json" otherwise.'
+        ),
+    ] = "auto"
+    metrics_listen: Annotated[
+        _Loopback,
+        (
+            "The address on which the node serves Prometheus metrics, without authentication. If not set,"
+            " this endpoint is disabled."
+        ),
+        _Example("127.0.0.1:9464"),
+    ] = ""
+    purpose: Annotated[
+        str,
+        TomlFormat(
+            "a purpose name from the coalition's policy (lowercase letters, digits, and underscores)", _code
+        ),
+        "The default purpose for steps that don't specify one.",
+        _Example("research"),
+    ] = ""
+    automation: Annotated[
+        bytes | None,
+        TomlFormat(f"a credential ID ({DIGEST})", digest_of),
+        (
+            "The credential to use for runs that have no launch ticket from a person or an agent, such as"
+            " scheduled runs."
+        ),
+        _Example("0" * 64),
+    ] = None
+    withheld_days: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=WITHHELD_DAYS_MAX),
+        TomlFormat(f"an integer from 1 to {WITHHELD_DAYS_MAX}"),
+        (
+            "The number of days for which `comity withheld` can show the values of rows that were filtered"
+            " out. After that, only the row count is retained."
+        ),
+        _Example(30),
+    ] = 30
+    require_published_rules: Annotated[
+        _Flag,
+        (
+            "Whether a step fails when its project has unpublished policy edits that would withhold more of"
+            " the step's output. The step keeps failing until you run `comity policy publish`."
+        ),
+        "If false, the step only logs a warning. `comity init` sets this to true.",
+        _Example(value=True),
+    ] = False
+    wait_default_s: Annotated[
+        _WaitSeconds,
+        "This setting has no effect, because each step sets its own timeout.",
+    ] = 60
+    wait_max_s: Annotated[
+        _WaitSeconds, "The maximum number of seconds that a single local API call may wait for a decision."
+    ] = WAIT_S_MAX
+    page_listen: Annotated[
+        _Loopback,
+        (
+            "The local address on which the node serves the web UI. Run `comity page` to get a login link."
+            " If not set, the web UI is disabled."
+        ),
+        _Example("127.0.0.1:8410"),
+    ] = ""
+    page_address: Annotated[
+        str,
+        TomlFormat(PAGE_FORM, _or_empty(page_origin)),
+        (
+            "The URL at which your TLS reverse proxy serves the web UI. If not set, the web UI is reachable"
+            " only from this machine."
+        ),
+        _Example("https://comity.clinic-north.example"),
+    ] = ""
+    page_session_hours: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=SESSION_HOURS_MAX),
+        TomlFormat(f"an integer from 1 to {SESSION_HOURS_MAX}"),
+        (
+            "The number of hours that a browser session lasts. After that, the user needs a new login link"
+            " or must log in again."
+        ),
+        _Example(8),
+    ] = 8
+    login_issuer: Annotated[
+        _Url,
+        (
+            "The issuer URL of the OpenID Connect provider that users log in to the web UI with. If not"
+            " set, OpenID Connect login is disabled."
+        ),
+        _Example("https://login.clinic-north.example/realms/staff"),
+    ] = ""
+    login_client_id: Annotated[
+        str,
+        TomlFormat("a string", _or_empty(_printable_text)),
+        (
+            "The web UI's client ID at the provider. Register the web UI's URL, followed by `/login`, as"
+            " the client's redirect URI."
+        ),
+        _Example("comity"),
+    ] = ""
+    login_secret_file: Annotated[
+        _PathText,
+        (
+            "The file that contains the client secret, relative to the node directory. This file is not"
+            " included in backups."
+        ),
+        _Example("login.secret"),
+    ] = ""
+    login_scopes: Annotated[
+        _Words,
+        (
+            "The scopes to request in addition to `openid`. Most providers require `offline_access` to"
+            " issue a refresh token."
+        ),
+        _Example(("profile", "offline_access")),
+    ] = ("profile", "offline_access")
+    login_subjects: Annotated[
+        _Words, "The users who may log in, identified by their `sub` claim.", _Example(("248289761001",))
+    ] = ()
+    login_groups: Annotated[
+        _Words, "The groups whose members may log in.", _Example(("data-protection",))
+    ] = ()
+    login_groups_claim: Annotated[
+        str,
+        TomlFormat("a claim name", _or_empty(_printable_text)),
+        "The claim that lists a user's groups, in either the ID token or the provider's UserInfo response.",
+        _Example("groups"),
+    ] = "groups"
+    login_everybody: Annotated[
+        _Flag,
+        "Whether to allow login for every user that the provider authorizes for this client.",
+        _Example(value=False),
+    ] = False
+    login_recheck_s: Annotated[
+        int,
+        msgspec.Meta(ge=2, le=3_600),
+        TomlFormat("an integer from 2 to 3600"),
+        "A session expires this many seconds after the provider last confirmed the user's access.",
+        _Example(300),
+    ] = 300
+    notify_webhook: Annotated[
+        _Url,
+        (
+            "The webhook URL to which the node posts events about waiting steps, refusals, and invalidated"
+            " versions."
+        ),
+        _Example("https://alerts.clinic-north.example/comity"),
+    ] = ""
+    notify_secret_file: Annotated[
+        _PathText,
+        (
+            "The file that contains the secret used to sign webhook requests, relative to the node"
+            " directory. The secret must be at least 32 bytes long."
+        ),
+        _Example("webhook.secret"),
+    ] = ""
+    openlineage_url: Annotated[
+        _Url,
+        (
+            "The URL to which the node sends OpenLineage events about its steps. If not set, no events are"
+            " sent."
+        ),
+        _Example("https://lineage.clinic-north.example/api/v1/lineage"),
+    ] = ""
+    openlineage_token_file: Annotated[
+        _PathText,
+        (
+            "The file that contains the bearer token for the OpenLineage endpoint, relative to the node"
+            " directory."
+        ),
+        _Example("openlineage.token"),
+    ] = ""
+    workers_listen: Annotated[
+        str,
+        TomlFormat(BIND_FORM, _or_empty(bind_address)),
+        (
+            "The address on which the node accepts TLS connections from workers that run on other hosts or"
+            " as other users. If not set, the worker port is disabled."
+        ),
+        _Example("0.0.0.0:8411"),
+    ] = ""
+    workers_names: Annotated[
+        tuple[str, ...],
+        TomlFormat(
+            f"a list of at most {NAMES_MAX} hostnames or IP addresses", _list_reader(host_name, "names")
+        ),
+        (
+            "The hostnames or IP addresses that workers use to reach the node. New workers are configured"
+            " with the first one."
+        ),
+        _Example(("node.clinic-north.example",)),
+    ] = ()
+    workers_certificate_file: Annotated[
+        _PemPath,
+        (
+            "Your own TLS certificate for the worker port. Requires `key_file` and `ca_file`. If you"
+            " replace these files, the node reloads them within an hour."
+        ),
+        _Example("/etc/comity/certificate.pem"),
+    ] = ""
+    workers_key_file: Annotated[
+        _PemPath, "The private key for `certificate_file`.", _Example("/etc/comity/key.pem")
+    ] = ""
+    workers_ca_file: Annotated[
+        _PemPath,
+        (
+            "The certificate of the CA that signed `certificate_file`. Workers are configured to trust this"
+            " CA."
+        ),
+        _Example("/etc/comity/ca.pem"),
+    ] = ""
+    agents_data: Annotated[
+        tuple[str, ...],
+        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        (
+            "Paths to the data that agents may query, relative to the node directory. The node never writes"
+            " to these paths."
+        ),
+        (
+            "Each path is one of the following: a directory that contains copies from partners or files"
+            " written by `GovernedFilesIOManager`, `comity.step`, or `comity exec`;"
+        ),
+        (
+            "a DuckDB file that contains tables written by `GovernedDuckDBIOManager` or unpartitioned"
+            " tables named after their assets;"
+        ),
+        "or a Python file that contains Dagster definitions.",
+        _Example(("/srv/data", "/srv/project/definitions.py")),
+    ] = ()
+    agents_results: Annotated[
+        str,
+        TomlFormat(f"a directory path ({_PATH_FORM})", _or_empty(_path)),
+        (
+            "The directory in which tables written by agents are stored. If the node runs under systemd,"
+            " add this directory to `ReadWritePaths`."
+        ),
+        _Example("/srv/drafts"),
+    ] = ""
+    agents_python: Annotated[
+        _PathText,
+        (
+            "The Python interpreter that reads data for agents. Set this if your project's packages aren't"
+            " installed in the node's environment."
+        ),
+        _Example("/srv/project/.venv/bin/python"),
+    ] = ""
+    agents_seconds: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=3_600),
+        TomlFormat("an integer from 1 to 3600"),
+        "The time limit for a single agent query, in seconds.",
+        _Example(30),
+    ] = 30
+    agents_memory_mb: Annotated[
+        int,
+        msgspec.Meta(ge=64, le=1_048_576),
+        TomlFormat("an integer from 64 to 1048576"),
+        (
+            "DuckDB's memory limit for a single agent query, in megabytes. The query process as a whole may"
+            " use twice this amount plus 512 MB."
+        ),
+        _Example(1_024),
+    ] = 1_024
+    agents_days: Annotated[
+        int,
+        msgspec.Meta(ge=8, le=WITHHELD_DAYS_MAX),
+        TomlFormat(f"an integer from 8 to {WITHHELD_DAYS_MAX}"),
+        (
+            "The number of days that the node retains agent requests, including their SQL. Retained"
+            " requests are included in backups."
+        ),
+        _Example(400),
+    ] = 400
+    results_data: Annotated[
+        tuple[str, ...],
+        TomlFormat(f"a list of at most {NAMES_MAX} paths ({_PATH_FORM} each)", _list_reader(_path, "paths")),
+        (
+            "The directories that contain the results that approvers inspect before approving them,"
+            " relative to the node directory."
+        ),
+        "The node also searches the directories configured under `[agents]`.",
+        _Example(("/srv/data",)),
+    ] = ()
+    results_python: Annotated[
+        _PathText,
+        "The Python interpreter that reads results for approvers. Defaults to `python` under `[agents]`.",
+        _Example("/srv/project/.venv/bin/python"),
+    ] = ""
+    results_seconds: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=3_600)] | None,
+        TomlFormat("an integer from 1 to 3600"),
+        (
+            "The time limit for counting the rows in a result, in seconds. Defaults to `seconds` under"
+            " `[agents]`."
+        ),
+        _Example(30),
+    ] = None
+    results_memory_mb: Annotated[
+        Annotated[int, msgspec.Meta(ge=64, le=1_048_576)] | None,
+        TomlFormat("an integer from 64 to 1048576"),
+        (
+            "The memory limit for counting the rows in a result, in megabytes. Defaults to `memory_mb`"
+            " under `[agents]`."
+        ),
+        _Example(1_024),
+    ] = None
+    witness_outside: Annotated[
+        tuple[NamedWitness, ...],
+        TomlFormat(f"a list of at most {WITNESSES_MAX} tables, each with `key` and `url`"),
+        (
+            "External witnesses that cosign this node's log in each coalition, using the C2SP tlog-witness"
+            " protocol. Witnesses may publish the log's checkpoints."
+        ),
+        (
+            "For each witness, set `key` to its verifier key and `url` to its submission prefix. If its"
+            " monitoring prefix is a different URL, also set `monitor`."
+        ),
+        _Example(
+            (
+                NamedWitness(
+                    "witness.example+881f36b1+BAepqxMwien3SEHIArRmH7tNiJJrz16JBaTRF6VJv7Do",
+                    "https://witness.example",
+                ),
+            )
+        ),
+    ] = ()
+    witness_partners: Annotated[
+        _Flag,
+        "Whether the members of your other coalitions cosign the log of your single-member coalition.",
+        "If true, those members learn the log's name and its size at each checkpoint.",
+        _Example(value=False),
+    ] = False
+    peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
+
+    def __post_init__(self) -> None:
+        """Check the values as if a file held them, because a program may have given them."""
+        defaults = {setting.name: setting.default for setting in fields(self)}
+        given = {name: getattr(self, name) for name in defaults if getattr(self, name) != defaults[name]}
+        text = "".join(f"{name} = {literal(value)}\n" for name, value in given.items())
+        # Addresses take more bytes than in the file. Without a text, errors name no line.
+        document = replace(parse_toml(text, 4 * CONFIG_BYTES_MAX, "settings"), text="")
+        for name, value in document.read(fields_of(Config)).items():
+            if value != given[name]:
+                raise document.error((name,), f"the value {given[name]!r} must be written as {value!r}")
+        problem = _disagreement(self)
+        if problem is not None:
+            raise MisfitError((problem[0],), problem[1])
+        object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
+
+    def store_path(self, home: Path) -> Path:
+        """The store of the node's first coalition. `Home.store_at` finds that of each."""
+        return home / self.store
+
+
+_TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
+_NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
+_HEADING: Final = """\
+# Comity node settings. To change a setting that is commented out, remove the leading #.
+# After editing this file, validate it with `comity config check`.
+"""
+_COMMENT_WIDTH: Final = 108
+_PEERS: Final = "Addresses of other nodes. These override the addresses in coalition.toml."
+_PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
+
+
+def _key(name: str) -> tuple[str, ...]:
+    """The place of a field in the file."""
+    table, _, key = name.partition("_")
+    return (table, key) if table in _TABLES else (name,)
+
+
+@lru_cache
+def _form() -> Mapping[str, Field]:
+    """The keys of the file, with the keys of its tables."""
+    form = {name: spec for name, spec in fields_of(Config).items() if _key(name) == (name,)}
+    for table in _TABLES:
+        inner = {_key(name)[1]: spec for name, spec in fields_of(Config).items() if _key(name)[0] == table}
+        form[table] = Field(inner)
+    return form
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One key of `node.toml`, as the manual lists it.
+
+    Attributes:
+        table: empty for a key at the top of the file.
+        form: the allowed values, as errors name them.
+        default, example: in TOML; empty if there is none.
+    """
+
+    table: str
+    key: str
+    form: str
+    meaning: str
+    default: str = ""
+    example: str = ""
+    is_required: bool = False
+
+
+def settings() -> Iterator[Setting]:
+    """Yield every key, in the order of the file."""
+    for setting in fields(Config):
+        if setting.name == "peers":
+            yield Setting(
+                "peers", '"NODE"', TomlFormat.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
+            )
+            continue
+        known, (*above, key) = fields_of(Config)[setting.name], _key(setting.name)
+        notes = get_args(known.form)
+        example = next((note.value for note in notes if isinstance(note, _Example)), setting.default)
+        yield Setting(
+            table="".join(above),
+            key=key,
+            form=TomlFormat.of(known.form).wanted,
+            meaning=" ".join(note for note in notes if isinstance(note, str)),
+            default=literal(setting.default) if setting.default not in (MISSING, None, "", ()) else "",
+            example="" if example == setting.default else literal(example),
+            is_required=known.required,
+        )
+
+
+def read_config(path: Path) -> Config:
+    """Raises: ConfigError: the file is missing or not TOML, a key is unknown or missing, or a value is invalid."""
+    return config_in(read_toml(path, CONFIG_BYTES_MAX))
+
+
+def config_in(document: TomlDocument) -> Config:
+    """Raises: ConfigError: as `read_config`."""
+    document.require_kind(SETTINGS)
+    values = document.read(_form())
+    for table in _TABLES:
+        values |= {f"{table}_{key}": value for key, value in values.pop(table, {}).items()}
+    try:
+        return Config(**values)
+    except MisfitError as exc:
+        raise document.error(_key(str(exc.key[0])), exc.problem) from exc
+
+
+def _disagreement(config: Config) -> tuple[str, str] | None:
+    """A field whose value contradicts another field, and the reason."""
+    if member_of(config.node) != config.member:
+        return "node", (
+            f"the node ID must be in the domain {config.member}, in the form"
+            f" spiffe://{config.member}/node/NAME"
+        )
+    if config.page_address and not config.page_listen:
+        return "page_address", (
+            'the reverse proxy needs a local port to forward requests to. Add listen = "127.0.0.1:8410"'
+            " under [page]."
+        )
+    if config.proxy_password_file and "@" not in config.proxy:
+        return (
+            "proxy_password_file",
+            'a proxy password requires a username. Set proxy = "http://USER@HOST:PORT".',
+        )
+    if len(config.peers) > PEERS_MAX:
+        return "peers", f"{len(config.peers)} nodes are listed, but the maximum is {PEERS_MAX}"
+    named = [witness.key.partition("+")[0] for witness in config.witness_outside]
+    if len(named) > min(len(set(named)), WITNESSES_MAX):
+        return "witness_outside", f"list at most {WITNESSES_MAX} witnesses, with no duplicates"
+    listen = config.workers_listen
+    if listen and not config.workers_names and ip_address(host_and_port(listen)[0]).is_unspecified:
+        return (
+            "workers_listen",
+            (
+                'this address doesn\'t tell workers which host to connect to. Add names = ["HOST"] under'
+                " [workers]."
+            ),
+        )
+    files = [f"workers_{name}_file" for name in ("certificate", "key", "ca")]
+    given = [name for name in files if getattr(config, name)]
+    if given and given != files:
+        return given[0], "`certificate_file`, `key_file`, and `ca_file` must be set together"
+    return _login_disagreement(config)
+
+
+def _login_disagreement(config: Config) -> tuple[str, str] | None:
+    named = bool(config.login_subjects or config.login_groups)
+    if not config.login_issuer:
+        return None
+    if not config.page_listen:
+        return (
+            "login_issuer",
+            'login requires the web UI, which is disabled. Add listen = "127.0.0.1:8410" under [page].',
+        )
+    if not config.login_client_id:
+        return "login_issuer", (
+            "`client_id` is missing. Set it to the client ID that you registered with the provider for the"
+            " web UI."
+        )
+    if named == config.login_everybody:
+        return "login_issuer", (
+            "specify who may log in. Either list `subjects` or `groups`, or set `everybody = true`, but not"
+            " both."
+        )
+    if config.login_everybody and config.login_issuer == GOOGLE:
+        return (
+            "login_everybody",
+            (
+                'this would allow anyone with a Google account to log in. Set groups_claim = "hd" and'
+                ' groups = ["DOMAIN"] instead.'
+            ),
+        )
+    if config.login_groups_claim in _NO_GROUPS:
+        return "login_groups_claim", (
+            "names and email addresses can be reassigned to other people, so this claim can't be used for"
+            " access control. Use `subjects` instead."
+        )
+    return None
+
+
+def _wrap_comment(text: str) -> list[str]:
+    """Wrap a setting's description into TOML comment lines."""
+    lines = textwrap.wrap(text, _COMMENT_WIDTH, break_long_words=False, break_on_hyphens=False)
+    return [f"# {line}" for line in lines]
+
+
+def format_config(config: Config) -> str:
+    """The text of a `node.toml` with a comment for every key, from which `read_config` reads the same."""
+    lines: list[str] = [_HEADING]
+    table = ""
+    for setting in fields(config):
+        value, notes = getattr(config, setting.name), get_args(fields_of(Config)[setting.name].form)
+        if (setting.name, value) == ("wait_default_s", setting.default):
+            continue
+        if setting.name == "peers":
+            lines += [
+                f"# {_PEERS}",
+                "[peers]",
+                *(f"{quote(peer)} = {literal(value[peer])}" for peer in sorted(value)),
+            ]
+            lines += [] if value else [f"# {_PEERS_EXAMPLE}"]
+            continue
+        *above, key = _key(setting.name)
+        if above and above != [table]:
+            table = above[0]
+            is_set = any(
+                getattr(config, f.name) != f.default for f in fields(config) if _key(f.name)[0] == table
+            )
+            # An earlier release does not read a file with a table that it does not know.
+            lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
+        lines += _wrap_comment(" ".join(note for note in notes if isinstance(note, str)))
+        example = next((note.value for note in notes if isinstance(note, _Example)), None)
+        shown = example is not None and value == setting.default
+        lines.append(f"# {key} = {literal(example)}\n" if shown else f"{key} = {literal(value)}\n")
+    return "\n".join(lines) + "\n"
+
+
+def write_config(path: Path, config: Config, *, replace: bool = False) -> None:
+    """Write a `node.toml` for people to read and change.
+
+    Raises:
+        ConfigError: it cannot be written, or is there already and `replace` is false.
+    """
+    write_file(path, format_config(config).encode(), replace=replace)

@@ -1,0 +1,248 @@
+"""Creates and loads private key files with their passphrases, reads public key files, and makes signing authors.
+
+A file holds one Ed25519 key as PKCS#8 in PEM (RFC 5958, RFC 8410): encrypted under a passphrase, or in plain
+text for the owner alone. Beside it lies a public companion in JSON with suite, public key and key id, which
+everyone may read. Messages, logs and reprs have no secret.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_pem_private_key,
+    load_pem_public_key,
+)
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import (
+    ED25519,
+    P256,
+    SigningKey,
+    holder_key_problem,
+    key_id,
+    key_problem,
+)
+from comity.node.node_dir.private_files import PUBLIC, InsecurePermissionsError, read_file, write_file
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ConfigError
+
+KEY_FILE_BYTES_MAX: Final = 16_384
+"""An encrypted Ed25519 key takes some 400 bytes; the largest suite foreseen (ML-DSA-65), some 6,000."""
+PASSPHRASE_BYTES_MAX: Final = 1_023
+"""The longest passphrase that OpenSSL takes."""
+SEED_BYTES: Final = 32
+_ENCRYPTED: Final = re.compile(rb"^-----BEGIN ENCRYPTED PRIVATE KEY-----\s*$", re.MULTILINE)
+Passphrase = Callable[[Path], bytes]
+"""Asks for the passphrase of a key file. It is called only if the file is encrypted."""
+
+_PUBLIC_PEM: Final = b"-----BEGIN PUBLIC KEY-----"
+_SALT_KEY_DOMAIN: Final = b"comity salt key v1"
+
+
+def companion(path: Path) -> Path:
+    """The public file beside a private one: `node.pem` has `node.pub.json`."""
+    return path.with_name(f"{path.name.removesuffix('.pem')}.pub.json")
+
+
+def create_key(path: Path, *, passphrase: bytes | None = None, seed: bytes | None = None) -> SigningKey:
+    """Make a key, or take the one of `seed`, and write it to a new file with its companion beside it.
+
+    Raises:
+        ConfigError: there is a file already, the passphrase is empty or too long, or it cannot be written.
+    """
+    if passphrase is not None and not 1 <= len(passphrase) <= PASSPHRASE_BYTES_MAX:
+        raise ConfigError(f"{path}: the passphrase must be 1 to {PASSPHRASE_BYTES_MAX} bytes long")
+    if seed is not None and len(seed) != SEED_BYTES:
+        raise ConfigError(f"An Ed25519 seed must be {SEED_BYTES} bytes long, not {len(seed)}.")
+    private = Ed25519PrivateKey.generate() if seed is None else Ed25519PrivateKey.from_private_bytes(seed)
+    key = SigningKey.from_seed(private.private_bytes_raw())
+    if path.exists():
+        raise ConfigError(
+            f"{path} already exists, and Comity never overwrites a key. Choose a different file name."
+        )
+    protection = NoEncryption() if passphrase is None else BestAvailableEncryption(passphrase)
+    data = private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, protection)
+    write_file(path, data, replace=False)
+    write_companion(path, key.public)
+    return key
+
+
+def write_companion(path: Path, key: PublicKey) -> None:
+    """Write the public file beside a private one, e.g. if it was lost.
+
+    Raises:
+        ConfigError: it cannot be written.
+    """
+    write_file(companion(path), (json.dumps(public_value(key), indent=2) + "\n").encode(), mode=PUBLIC)
+
+
+def public_value(key: PublicKey) -> dict[str, str]:
+    """The content of a public companion."""
+    return {"suite": key.suite, "public": key.value.hex(), "key_id": key_id(key).hex()}
+
+
+def load_key(path: Path, *, passphrase: bytes | None = None) -> SigningKey:
+    """Read a private key.
+
+    Raises:
+        ConfigError: the file is missing, damaged, of another kind, readable by others though not encrypted,
+            or does not fit its companion; or the passphrase is missing or wrong.
+    """
+    return SigningKey.from_seed(load_seed(path, passphrase=passphrase))
+
+
+def load_seed(path: Path, *, passphrase: bytes | None = None) -> bytes:
+    """Read the 32 bytes of a private key, for code that needs them as such (the transport). Keep them secret.
+
+    Raises:
+        ConfigError: as `load_key`.
+    """
+    data, shared = read_file(path, KEY_FILE_BYTES_MAX)
+    encrypted = _ENCRYPTED.search(data) is not None
+    if b"PRIVATE KEY-----" not in data:
+        raise ConfigError(f"{path} is not a private key in PEM format.")
+    if shared and not encrypted:
+        raise InsecurePermissionsError(
+            f"The private key {path} is readable or writable by other users. To fix this, run:",
+            command=f"chmod 600 {path}",
+        )
+    if encrypted and not passphrase:
+        raise ConfigError(f"The key {path} is encrypted, but no passphrase was provided.")
+    try:
+        private = load_pem_private_key(data, password=passphrase if encrypted else None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        # The error has no cause, because a parser's message about a private key must not be shown.
+        if encrypted:
+            raise ConfigError(
+                f"Can't decrypt {path}. The passphrase is incorrect, or the file is corrupted."
+            ) from None
+        raise ConfigError(f"{path} is not a private key in PEM format.") from None
+    if not isinstance(private, Ed25519PrivateKey):
+        raise ConfigError(f"{path} is not an Ed25519 key.")
+    seed = private.private_bytes_raw()
+    beside = companion(path)
+    if beside.exists() and load_public(beside) != SigningKey.from_seed(seed).public:
+        raise ConfigError(f"The public key {beside} doesn't match the private key {path.name}.")
+    return seed
+
+
+def is_encrypted(path: Path) -> bool:
+    """Whether a passphrase is needed to read the key.
+
+    Raises:
+        ConfigError: the file cannot be read.
+    """
+    return _ENCRYPTED.search(read_file(path, KEY_FILE_BYTES_MAX)[0]) is not None
+
+
+def load_public(path: Path) -> PublicKey:
+    """Read a public companion, or a public key in PEM, as key services give it.
+
+    Raises:
+        ConfigError: the file is missing or malformed, its key may not be admitted, or its id is not the
+            key's.
+    """
+    data, _ = read_file(path, KEY_FILE_BYTES_MAX)
+    try:
+        value: Any = _of_pem(path, data) if _PUBLIC_PEM in data else json.loads(data)
+        key = msgspec.convert(
+            {"suite": value["suite"], "value": bytes.fromhex(value["public"])}, PublicKey, strict=True
+        )
+        stated = bytes.fromhex(value["key_id"])
+    except (
+        ValueError,
+        TypeError,
+        KeyError,
+        RecursionError,
+        UnsupportedAlgorithm,
+        msgspec.ValidationError,
+    ) as exc:
+        raise ConfigError(
+            f"{path} is not a valid public key file. Expected a JSON object with `suite`, plus hex-encoded"
+            " `public` and `key_id`."
+        ) from exc
+    problem = key_problem(key)
+    if problem is not None:
+        raise ConfigError(f"{path}: {problem}")
+    if stated != key_id(key):
+        raise ConfigError(f"{path}: `key_id` doesn't match the key in `public`")
+    return key
+
+
+def load_holder_key(path: Path) -> PublicKey:
+    """Read the public key of a person, an agent or a code location.
+
+    Raises:
+        ConfigError: as `load_public`, or only organizations can have keys of its suite.
+    """
+    key = load_public(path)
+    if (problem := holder_key_problem(key)) is not None:
+        raise ConfigError(f"{path}: {problem}")
+    return key
+
+
+def _of_pem(path: Path, data: bytes) -> dict[str, str]:
+    key = load_pem_public_key(data)
+    if isinstance(key, Ed25519PublicKey):
+        return public_value(PublicKey(suite=ED25519, value=key.public_bytes_raw()))
+    if isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1):
+        point = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+        return public_value(PublicKey(suite=P256, value=point))
+    raise ConfigError(f"{path}: unsupported key type. The public key must be a P-256 or Ed25519 key.")
+
+
+def is_public(path: Path) -> bool:
+    """Whether a file is meant as a public key."""
+    return path.suffix == ".json" or _PUBLIC_PEM in read_file(path, KEY_FILE_BYTES_MAX)[0]
+
+
+def salt_key_of(seed: bytes) -> bytes:
+    """The secret from which an author's salts are derived: nobody gets from it to the key, or to other salts.
+
+    It follows from the private key. So it needs no file of its own, and an author who says the same again writes the
+    same record.
+    """
+    return hmac.digest(seed, _SALT_KEY_DOMAIN, "sha256")
+
+
+def author_from_key(
+    path: Path,
+    member: str,
+    *,
+    authority: bytes | None = None,
+    coalition: bytes | None = None,
+    passphrase: Passphrase | None = None,
+) -> Author:
+    """Return an author who signs with the key in a file.
+
+    Args:
+        authority: the node certificate or credential that vouches for the key; None for an organization's own.
+        coalition: the id of the genesis; None only to write a genesis.
+
+    Raises:
+        ConfigError: the key cannot be read.
+    """
+    secret = passphrase(path) if passphrase is not None and is_encrypted(path) else None
+    seed = load_seed(path, passphrase=secret)
+    return Author(
+        member=member,
+        signer=SigningKey.from_seed(seed),
+        salt_key=salt_key_of(seed),
+        authority=authority,
+        coalition=coalition,
+    )

@@ -1,0 +1,251 @@
+"""Calls the OpenID Connect provider of `[login]`, checks ID tokens, and admits people by subject or group.
+
+The page and the doctor use it. `joserfc` checks the ID tokens.
+Every call waits for the network, so a running node makes it in a thread. No message quotes a token or a secret.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import socket
+import threading
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, urlencode, urlsplit
+
+import msgspec
+
+from comity import __version__
+from comity.node.node_dir.address import webhook_url
+from comity.node.node_dir.config import GOOGLE, Config
+from comity.node.node_dir.secret_files import read_bearer_token
+from comity.node.os_utils.outgoing_http import hang_up, route_to
+from comity.protocol.errors import ComityError, ConfigError
+
+T = TypeVar("T")
+
+RETURN_PATH: Final = "/login"
+"""The path of the page to which the provider sends a browser back."""
+TIMEOUT_S: Final = 10.0
+"""Seconds for one request with its whole answer. A person waits for it."""
+ANSWER_BYTES_MAX: Final = 262_144
+"""Bytes of one answer. A set of keys with certificates, or a token with 200 groups, has a tenth of that."""
+LEEWAY_S: Final = 60
+"""Seconds by which the clocks of node and provider may differ."""
+ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+
+
+class ProviderError(ComityError):
+    """The provider gives no usable answer. `error` is its code of OAuth, if it has sent one."""
+
+    def __init__(self, message: str, error: str = "") -> None:
+        super().__init__(message)
+        self.error = error
+
+
+class NotAllowedError(ComityError):
+    """The provider knows the person, but the settings do not let the person in."""
+
+
+class _Endpoints(msgspec.Struct, frozen=True):
+    issuer: str
+    authorization_endpoint: str
+    token_endpoint: str
+    jwks_uri: str
+    userinfo_endpoint: str = ""
+    scopes_supported: tuple[str, ...] | None = None
+    token_endpoint_auth_methods_supported: tuple[str, ...] = ("client_secret_basic",)
+
+
+class _Tokens(msgspec.Struct, frozen=True):
+    access_token: str = ""
+    id_token: str | None = None
+    refresh_token: str | None = None
+
+
+class _Refusal(msgspec.Struct, frozen=True):
+    error: str = ""
+
+
+@dataclass(slots=True)
+class Person:
+    """Somebody at the provider. `name` is only for the log."""
+
+    subject: str = ""
+    name: str = ""
+    refresh_token: str = field(default="", repr=False)
+
+
+class Provider:
+    """The provider that the settings name. Its methods raise `ProviderError`, and `ConfigError` as `secret` does."""
+
+    def __init__(self, home: Path, config: Config) -> None:
+        self._home = home
+        self.config = config
+        self._endpoints: _Endpoints | None = None
+
+    def secret(self) -> str:
+        """Read the client secret, anew for each request. So a new secret needs no restart.
+
+        Raises:
+            ConfigError: the file is missing or readable by others, or `joserfc` is not installed.
+        """
+        if find_spec("joserfc") is None:
+            raise ConfigError(
+                "The [login] settings require the joserfc package. Install Comity with the `node` extra."
+            )
+        return read_bearer_token(self._home, self.config.login_secret_file).decode()
+
+    def discover(self) -> _Endpoints:
+        """Ask the provider for its endpoints."""
+        issuer = self.config.login_issuer
+        listed = _ask(f"{issuer.rstrip('/')}/.well-known/openid-configuration", _Endpoints)
+        if listed.issuer != issuer:
+            raise ProviderError(
+                f"The login provider reports its issuer as {listed.issuer!r:.200}. Set `issuer` under"
+                " [login] to this value."
+            )
+        self._endpoints = listed
+        return listed
+
+    def login_url(self, asked: dict[str, str]) -> str:
+        """Return the URL at which a browser logs in. The provider is asked first, so no browser gets a dead address."""
+        self.secret()
+        listed, config = self.discover(), self.config
+        scopes = dict.fromkeys(("openid", *config.login_scopes))
+        if listed.scopes_supported is not None and "offline_access" not in listed.scopes_supported:
+            scopes.pop("offline_access", None)
+        query = {"response_type": "code", "client_id": config.login_client_id, "scope": " ".join(scopes)}
+        if listed.issuer == GOOGLE and "offline_access" in config.login_scopes:
+            # Google has its own words for that scope.
+            query |= {"access_type": "offline", "prompt": "consent"}
+        url = _checked_url(listed.authorization_endpoint)
+        return f"{url}{'&' if '?' in url else '?'}{urlencode(query | asked)}"
+
+    def try_client(self) -> None:
+        """Check endpoints, keys and client. A provider that knows the client refuses only the made-up code."""
+        self.secret()
+        _ask(self.discover().jwks_uri, dict[str, Any])
+        back = (self.config.page_address or f"http://{self.config.page_listen}") + RETURN_PATH
+        try:
+            self.log_in("comity-checks-its-client", "0" * 43, back, "")
+        except ProviderError as exc:
+            if exc.error in ("invalid_client", "unauthorized_client"):
+                raise ProviderError(
+                    "The login provider rejected this client. Check `client_id` and `secret_file` under"
+                    f" [login]. The error was: {exc}"
+                ) from exc
+            if exc.error not in ("invalid_grant", "invalid_request"):
+                raise
+
+    def log_in(self, code: str, verifier: str, back: str, nonce: str) -> Person:
+        """Exchange the code that a browser has brought. Raises: NotAllowedError: as `confirm`."""
+        person = Person()
+        grant = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
+        self._exchange(person, grant | {"redirect_uri": back}, {"nonce": nonce})
+        return person
+
+    def confirm(self, person: Person) -> None:
+        """Ask again about a person. Raises: NotAllowedError: the person is not listed, and in no listed group."""
+        grant = {"grant_type": "refresh_token", "refresh_token": person.refresh_token}
+        self._exchange(person, grant, {"sub": person.subject})
+
+    def _exchange(self, person: Person, grant: dict[str, str], expected: dict[str, str]) -> None:
+        listed, config, secret = self._endpoints or self.discover(), self.config, self.secret()
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        if secret and "client_secret_basic" in listed.token_endpoint_auth_methods_supported:
+            client = f"{quote(config.login_client_id, safe='')}:{quote(secret, safe='')}"
+            headers["Authorization"] = f"Basic {base64.b64encode(client.encode()).decode()}"
+        else:
+            grant |= {"client_id": config.login_client_id} | ({"client_secret": secret} if secret else {})
+        tokens = _ask(listed.token_endpoint, _Tokens, headers, urlencode(grant).encode())
+        # The old token may be void now, even if a later request fails.
+        person.refresh_token = tokens.refresh_token or person.refresh_token
+        claims: dict[str, Any] = {}
+        if tokens.id_token:
+            claims = self._claims(tokens.id_token, _ask(listed.jwks_uri, dict[str, Any]), expected)
+            person.subject = claims["sub"]
+            person.name = str(claims.get("preferred_username") or claims.get("name") or "")[:200]
+        elif not (person.subject and tokens.access_token):
+            # Only a refresh may come without an ID token.
+            raise ProviderError("The login provider did not return an ID token.")
+        if config.login_everybody or person.subject in config.login_subjects:
+            return
+        pointers: Any = claims.get("_claim_names")
+        if config.login_groups and config.login_groups_claim not in claims and listed.userinfo_endpoint:
+            bearer = {"Authorization": f"Bearer {tokens.access_token}"}
+            claims = _ask(listed.userinfo_endpoint, dict[str, Any], bearer)
+            if claims.get("sub") != person.subject:
+                raise ProviderError(
+                    "The login provider's UserInfo response is for a different subject than the ID token."
+                )
+        held: Any = claims.get(config.login_groups_claim)
+        is_elsewhere = held is None and isinstance(pointers, dict) and config.login_groups_claim in pointers
+        if config.login_groups and is_elsewhere:
+            raise NotAllowedError(
+                f"The login provider omitted the groups for user {person.subject!r:.260}. Microsoft Entra"
+                " does this for users in more than 200 groups. Configure the provider to send only the"
+                " groups that are assigned to this application."
+            )
+        if not any(name == held or (isinstance(held, list) and name in held) for name in config.login_groups):
+            raise NotAllowedError(f"This node's settings don't allow user {person.subject!r:.260} to log in.")
+
+    def _claims(self, token: str, keys: Any, expected: dict[str, str]) -> dict[str, Any]:
+        """Check an ID token. The keys are fetched for each token, so new and withdrawn keys count at once."""
+        from joserfc import errors, jwk, jws, jwt
+
+        client = self.config.login_client_id
+        wanted: dict[str, Any] = {name: {"essential": True} for name in ("sub", "exp", "iat")}
+        for name, value in {"iss": self.config.login_issuer, "aud": client, **expected}.items():
+            wanted[name] = {"essential": True, "value": value}
+        try:
+            registry = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+            claims = jwt.decode(token, jwk.KeySet.import_key_set(keys), registry=registry).claims
+            is_for_several = isinstance(claims.get("aud"), list) and len(claims["aud"]) > 1
+            wanted["azp"] = {"essential": is_for_several, "value": client}
+            jwt.JWTClaimsRegistry(leeway=LEEWAY_S, **wanted).validate(claims)
+        except Exception as exc:
+            # Malformed keys and headers raise Python's own errors.
+            why = f"{exc!s:.200}" if isinstance(exc, errors.ClaimError) else type(exc).__name__
+            raise ProviderError(f"The login provider's ID token is invalid: {why}") from exc
+        return claims
+
+
+def _checked_url(url: str) -> str:
+    try:
+        return webhook_url(url)
+    except ValueError as exc:
+        raise ProviderError(f"The login provider lists an invalid endpoint {url!r:.200}: {exc}") from exc
+
+
+def _ask(url: str, kind: type[T], headers: dict[str, str] | None = None, form: bytes | None = None) -> T:
+    """Send one request, and read its answer as JSON. Redirects are not followed."""
+    route, opened = route_to(urlsplit(_checked_url(url)), TIMEOUT_S), list[socket.socket | None]()
+    sent = {"Accept": "application/json", "User-Agent": f"comity/{__version__}", **(headers or {})}
+    timer = threading.Timer(TIMEOUT_S, lambda: hang_up(route.connection.sock, *opened))
+    timer.start()
+    try:
+        route.connection.request("POST" if form else "GET", route.target, form, {**sent, **route.headers})
+        # A connection forgets its socket while the last answer is read.
+        opened.append(route.connection.sock)
+        with route.connection.getresponse() as answer:
+            status, data = answer.status, answer.read(ANSWER_BYTES_MAX)
+    except (OSError, http.client.HTTPException, ValueError) as exc:
+        why = exc if isinstance(exc, OSError) else type(exc).__name__
+        raise ProviderError(f"No response from {url}{route}: {why}") from exc
+    finally:
+        timer.cancel()
+        route.connection.close()
+    try:
+        if status == HTTPStatus.OK:
+            return msgspec.json.decode(data, type=kind)
+        error = msgspec.json.decode(data, type=_Refusal).error
+    except (msgspec.DecodeError, ValueError, RecursionError) as exc:
+        raise ProviderError(
+            f"{url} returned HTTP {status} with a body that is not a valid OpenID Connect response."
+        ) from exc
+    raise ProviderError(f"{url} returned HTTP {status} with the error {error!r:.60}.", error)

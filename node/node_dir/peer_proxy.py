@@ -1,0 +1,57 @@
+"""Chooses the way to another node: directly, or through the proxy of `node.toml` or of the environment.
+
+The proxy of `node.toml` is the only way, except to hosts in NO_PROXY. The proxy of HTTPS_PROXY may be meant for the
+webhook alone, so it is tried only if a direct connection fails or is slow.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from comity.gossip.http_proxy import Connect, ProxyError, direct_or_proxied, tunnel
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.secret_files import read_secret
+from comity.node.os_utils.outgoing_http import Proxy, is_excepted, is_loopback, proxy_at, proxy_for
+from comity.protocol.errors import ConfigError
+
+
+def connector(home: Path, config: Config) -> Connect:
+    """The function that opens connections to nodes. It reads the password each time, so a new one needs no restart."""
+
+    async def proxied(host: str, port: int) -> trio.SocketStream:
+        proxy: Proxy | None
+        try:
+            if config.proxy:
+                proxy = proxy_at(config.proxy, read_secret(home, config.proxy_password_file, bytes_min=1))
+            else:
+                proxy = proxy_for("https", host, port)
+        except ConfigError as exc:
+            raise ProxyError(f"can't use the proxy: {exc}") from None
+        if proxy is None:
+            raise ProxyError("no proxy is configured")
+        return await tunnel((proxy.host, proxy.port), proxy.headers, host, port)
+
+    async def connect(host: str, port: int) -> trio.SocketStream:
+        if config.proxy:
+            # A node that only dials out may still name a loopback address. A proxy elsewhere would take it for its own.
+            is_own = is_loopback(host.lower()) and not is_loopback(proxy_at(config.proxy).host)
+            way = trio.open_tcp_stream if is_own or is_excepted(host.lower(), port) else proxied
+        else:
+            way = (
+                partial(direct_or_proxied, proxied)
+                if _names_proxy(host.lower(), port)
+                else trio.open_tcp_stream
+            )
+        return await way(host, port)
+
+    return connect
+
+
+def _names_proxy(host: str, port: int) -> bool:
+    try:
+        return proxy_for("https", host, port) is not None
+    except ConfigError:
+        return True

@@ -1,0 +1,71 @@
+"""The files of pooled queries in a home: the table behind each offer, the figures of versions, and the memories."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from comity.node.client.pool_schemas import OfferForm
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, translated, write_file
+from comity.protocol.errors import ConfigError
+from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile
+
+FILE_BYTES_MAX: Final = 4 * POOLED_BYTES_KEPT
+T = TypeVar("T")
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """The file of a version. For an answer, `stamp` stands for the data that it was made from."""
+
+    file: FiguresFile
+    stamp: str = ""
+    lacks_memory: bool = False
+    withheld: list[tuple[str, str, str]] = []
+    is_governed: bool = False
+
+
+def keep_form(home: Home, offer: bytes, form: OfferForm) -> None:
+    _write(home.pooling / f"{offer.hex()}.offer", form)
+
+
+def form_of(home: Home, offer: bytes) -> OfferForm | None:
+    """None if another node of the organization has made the offer, or a restore has lost the file."""
+    return _read(home.pooling / f"{offer.hex()}.offer", OfferForm)
+
+
+def keep_figures(home: Home, version: bytes, kept: Kept) -> None:
+    _write(home.pooling / f"{version.hex()}.figures", kept)
+
+
+def figures_of(home: Home, version: bytes) -> Kept | None:
+    return _read(home.pooling / f"{version.hex()}.figures", Kept)
+
+
+def files_of_figures(home: Home) -> dict[bytes, Path]:
+    return {bytes.fromhex(path.stem): path for path in home.pooling.glob(f"{'[0-9a-f]' * 64}.figures")}
+
+
+def memory_path(home: Home, memory: bytes, restored_at: int) -> Path:
+    """A disk that was set back has an older memory. The time of the last restore in the name keeps that out of use."""
+    _make_folder(home.pooling)
+    return home.pooling.absolute() / f"{memory.hex()}-{restored_at}.memory"
+
+
+def _make_folder(folder: Path) -> None:
+    with translated(folder, "made"):
+        folder.mkdir(0o700, exist_ok=True)
+
+
+def _write(path: Path, value: object) -> None:
+    _make_folder(path.parent)
+    write_file(path, msgspec.msgpack.encode(value))
+
+
+def _read(path: Path, form: type[T]) -> T | None:
+    with suppress(ConfigError, msgspec.DecodeError):
+        return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=form)
+    return None

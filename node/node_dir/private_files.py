@@ -1,0 +1,142 @@
+"""Reads small files with a size limit and a check of their permissions, and writes files atomically."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from comity.node.os_utils.local_files import is_special
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
+
+OWNER_ONLY: Final = 0o600
+PUBLIC: Final = 0o644
+_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+_READING: Final = os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_BINARY", 0)
+"""Non-blocking, or opening a pipe would wait for its writer. Windows has only the last flag, and POSIX lacks it."""
+
+
+class InsecurePermissionsError(ConfigError):
+    """A file or directory that must be private is accessible to other users."""
+
+
+@contextmanager
+def translated(path: Path, doing: str) -> Generator[None, None, None]:
+    """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
+    try:
+        yield
+    except OSError as exc:
+        folder = path.parent
+        if doing == "written" and isinstance(exc, FileNotFoundError):
+            raise ConfigError(
+                f"{path} could not be written, because the directory {folder} does not exist. Create it"
+                " first."
+            ) from exc
+        raise ConfigError(
+            f"{path} could not be {'created' if doing == 'made' else doing}: {exc.strerror or exc}"
+        ) from exc
+
+
+def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
+    """Return the file's bytes, and whether others may read or write it, or another user owns it.
+
+    Both are read from one open file, so that nobody can exchange it in between.
+
+    Raises:
+        ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
+    """
+    with translated(path, "read"):
+        descriptor = os.open(path, _READING)
+        with os.fdopen(descriptor, "rb") as file:
+            state = os.fstat(descriptor)
+            if not stat.S_ISREG(state.st_mode):
+                raise ConfigError(f"{path} is not a regular file.")
+            data = file.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise ConfigError(f"{path} exceeds the size limit of {bytes_max} bytes.")
+    owners = (os.geteuid(), 0) if hasattr(os, "geteuid") else ()
+    foreign = state.st_uid not in owners
+    return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
+
+
+def read_private(path: Path, bytes_max: int, what: str) -> bytes:
+    """Read a file that is for its owner alone. `what` names it in the error.
+
+    Raises:
+        ConfigError: as `read_file`, or others may read or write it.
+    """
+    data, shared = read_file(path, bytes_max)
+    if shared:
+        raise InsecurePermissionsError(
+            f"The {what} {path} is readable or writable by other users. To fix this, run:",
+            command=f"chmod 600 {path}",
+        )
+    return data
+
+
+def read_toml(path: Path, bytes_max: int) -> TomlDocument:
+    """Raises: ConfigError: the file is missing, unreadable, longer than `bytes_max`, or not TOML."""
+    return parse_toml(read_file(path, bytes_max)[0], bytes_max, str(path))
+
+
+def write_file(
+    path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool = True, owner: Path | None = None
+) -> None:
+    """Write a file whole. Readers see either the old bytes or the new ones, at any time and after any crash.
+
+    Args:
+        owner: a folder whose owner gets the file, if root writes it.
+
+    Raises:
+        ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
+    """
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
+    with translated(path, "written"):
+        require_no_device(path)
+        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                os.fchmod(descriptor, mode)
+                if owner is not None and os.geteuid() == 0:
+                    _give_to(descriptor, owner.stat())
+                file.write(data)
+                file.flush()
+                os.fsync(descriptor)
+            if replace:
+                draft.replace(path)
+            else:
+                # A hard link, unlike a rename, fails if the name is taken.
+                path.hardlink_to(draft)
+        finally:
+            draft.unlink(missing_ok=True)
+        sync_folder(path.parent)
+
+
+def require_no_device(path: Path) -> None:
+    """Raise a `ConfigError` if a device, a pipe or a socket is at a path.
+
+    A written file is renamed to its path at the end. For root, that would replace a device such as `/dev/null`.
+    """
+    if is_special(path):
+        raise ConfigError(f"{path} is a device, pipe, or socket, not a regular file.")
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the folder's list of names durable."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _give_to(descriptor: int, wanted: os.stat_result) -> None:
+    """Change a file's owner, if it has another. The systemd unit forbids that call, also to root."""
+    now = os.fstat(descriptor)
+    if (now.st_uid, now.st_gid) != (wanted.st_uid, wanted.st_gid):
+        os.fchown(descriptor, wanted.st_uid, wanted.st_gid)

@@ -1,0 +1,122 @@
+"""Keeps the addresses of organization keys for `comity key show --remember`, and asks the user to confirm them.
+
+It also keeps the secret for the salts of these keys.
+An address names code that runs as the operator, and a node can write its own directory. So an address counts only if
+the user has confirmed it, which a file outside the node directory notes. Backups hold no address.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.client.local_node import state_folder
+from comity.node.messages.escaping import visible_word
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, write_file
+from comity.node.node_dir.signing_devices import Device
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import sha256
+
+DEVICES_BYTES_MAX: Final = 262_144
+"""An entry takes some 300 bytes, and an organization has at most 8 keys at a time."""
+SALT_SECRET_BYTES: Final = 32
+
+
+class Remembered(msgspec.Struct, frozen=True):
+    """The address of a key, and the folder in which it was given."""
+
+    key: PublicKey
+    address: str
+    folder: str
+
+
+def remembered(home: Home) -> dict[PublicKey, Remembered]:
+    """Raises: ConfigError: the file is damaged."""
+    if not home.devices.exists():
+        return {}
+    try:
+        entries = msgspec.json.decode(read_file(home.devices, DEVICES_BYTES_MAX)[0], type=list[Remembered])
+    except (msgspec.MsgspecError, UnicodeError) as exc:
+        raise ConfigError(
+            f"{home.devices} is corrupted. Delete it, then run `comity key show KEY --remember`."
+        ) from exc
+    return {entry.key: entry for entry in entries}
+
+
+def remember(home: Home, device: Device, place: Home | None = None) -> None:
+    """Keep an address that the user has given. `place` is the final place of a home that is being restored."""
+    entry = Remembered(device.public, device.address, str(device.folder))
+    entries = remembered(home) | {entry.key: entry}
+    salt_secret(home)
+    write_file(home.devices, msgspec.json.format(msgspec.json.encode(list(entries.values()))))
+    _confirm(place or home, entry)
+
+
+def is_confirmed(home: Home, entry: Remembered) -> bool:
+    note = _confirmation_file(home, entry)
+    return note is not None and os.path.exists(note)  # noqa: PTH110  it raises no error
+
+
+def recalled(home: Home, entry: Remembered) -> Device:
+    """The device at a remembered address. A person at a terminal is asked for an address that is not confirmed.
+
+    Raises:
+        ConfigError: nobody has confirmed the address.
+    """
+    device = Device(entry.address, Path(entry.folder), entry.key)
+    if not is_confirmed(home, entry):
+        text = (
+            f"{home.devices} lists the key address {visible_word(entry.address)} (working directory:"
+            f" {visible_word(entry.folder)})"
+        )
+        if sys.stdin.isatty():
+            sys.stderr.write(
+                f"{text}.\nThe node has write access to that file. Is this the correct address for your key?"
+                " [y/N]: "
+            )
+            sys.stderr.flush()
+        if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            raise ConfigError(
+                f"{text}. The address was not used, because the node has write access to that file and you"
+                " haven't confirmed the address. A compromised node could have changed it. Specify your key"
+                " with --organization-key or COMITY_ORGANIZATION_KEY, or run the command in a terminal to"
+                " confirm the address."
+            )
+        _confirm(home, entry)
+    return device
+
+
+def _confirm(home: Home, entry: Remembered) -> None:
+    # Without the note, the user is asked each time.
+    if (note := _confirmation_file(home, entry)) is not None:
+        with suppress(OSError):
+            note.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            note.touch()
+
+
+def _confirmation_file(home: Home, entry: Remembered) -> Path | None:
+    """The file whose existence confirms an entry. None if it would lie in the node directory, or nowhere."""
+    with suppress(ConfigError):
+        folder, place = state_folder().with_name("comity-keys"), home.path.resolve()
+        # The path as written counts, too: the node could turn a folder of its own into a link.
+        if not any(parent.resolve() == place for parent in (*folder.parents, *folder.resolve().parents)):
+            return folder / sha256(os.fsencode(place) + b"\0" + msgspec.json.encode(entry)).hex()
+    return None
+
+
+def salt_secret(home: Home) -> bytes:
+    """The secret for the salts of records that a device signs. A lost one is made anew: records hold their salts."""
+    with suppress(ConfigError):
+        if len(secret := read_file(home.salt_secret, SALT_SECRET_BYTES)[0]) == SALT_SECRET_BYTES:
+            return secret
+    secret = secrets.token_bytes(SALT_SECRET_BYTES)
+    write_file(home.salt_secret, secret)
+    return secret

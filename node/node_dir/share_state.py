@@ -1,0 +1,67 @@
+"""Reads and writes the notes of shares: the own shares of a coalition, and the assets that partners share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+
+from comity.node.client.share_schemas import Share
+from comity.node.core.partner_listings import PartnerShares
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, write_file
+from comity.protocol.errors import ConfigError
+
+NOTE_BYTES_MAX: Final = 64 * 1_048_576
+"""More than a hundred thousand shares."""
+T = TypeVar("T")
+
+log = structlog.get_logger("comity.node")
+
+
+def read_shares(home: Home) -> dict[str, Share]:
+    """The shares by asset, including those that were stopped. A damaged note shares nothing."""
+    return {share.asset: share for share in _read(home.shares, list[Share]) or ()}
+
+
+def write_shares(home: Home, shares: Iterable[Share]) -> None:
+    """Raises: ConfigError: the note cannot be written."""
+    write_file(home.shares, msgspec.json.encode(list(shares)))
+
+
+def read_partner_shares(home: Home) -> PartnerShares:
+    return _read(home.partner_shares, PartnerShares) or PartnerShares(
+        was_damaged=home.partner_shares.exists()
+    )
+
+
+def write_partner_shares(home: Home, shares: PartnerShares) -> None:
+    """Store partners' listings durably. Raises `ConfigError` if they are too large or cannot be written."""
+    data = msgspec.json.encode(shares)
+    if len(data) > NOTE_BYTES_MAX:
+        raise ConfigError(f"{home.partner_shares} would exceed the size limit of {NOTE_BYTES_MAX:,} bytes.")
+    write_file(home.partner_shares, data)
+
+
+def shared_by_partners(home: Home, listed: Iterable[str] = ()) -> set[str]:
+    """The assets that partners have ever listed as shared, with those that they list now."""
+    known = _read(home.shared_by_partners, set[str]) or set()
+    if new := set(listed) - known:
+        try:
+            write_file(home.shared_by_partners, msgspec.json.encode(sorted(known | new)))
+        except ConfigError as exc:
+            log.warning("shares_unusable", detail=str(exc))
+    return known | new
+
+
+def _read(path: Path, form: type[T]) -> T | None:
+    if not path.exists():
+        return None
+    try:
+        return msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=form)
+    except (ConfigError, msgspec.DecodeError, UnicodeDecodeError) as exc:
+        log.warning("shares_unusable", detail=f"{path}: {exc}")
+        return None

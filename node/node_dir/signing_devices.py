@@ -1,0 +1,281 @@
+"""Parses the key addresses `pkcs11:` and `command:`, gets the PIN, and signs with such a key under a timeout.
+
+These keys are in no file: in a PKCS#11 token (RFC 7512), or behind a command that signs its standard input.
+Each signature is made by another process, under a time limit, and is verified before it is used. Messages never repeat
+an address in full, because somebody may have written a secret into it.
+"""
+
+from __future__ import annotations
+
+import base64
+import getpass
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Final, TypeAlias
+from urllib.parse import unquote_to_bytes
+
+from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
+
+from comity.attestation.authority.signing import P256, key_id, low_s, verify_signature
+from comity.node.messages.escaping import visible
+from comity.node.node_dir.keystore import load_public
+from comity.node.node_dir.private_files import read_private
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.errors import ComityError, ConfigError, DeviceError
+
+PIN_VARIABLE: Final = "COMITY_PIN"
+"""The PIN of the PKCS#11 token that holds the organization's key."""
+TIMEOUT_VARIABLE: Final = "COMITY_KEY_TIMEOUT_S"
+"""Seconds that a token or a key service may take for one signature. Default: 60."""
+TIMEOUT_S: Final = 60
+"""The time for one signature. A person may have to touch the token, or to approve the request."""
+SLOW_S: Final = 2
+"""After this time the command says that it waits: a token or a key service usually takes less."""
+OUTPUT_BYTES_MAX: Final = 65_536
+"""The output of a program that signs. A signature takes 100 bytes; the rest is for its warnings."""
+PIN_BYTES_MAX: Final = 1_024
+"""Some tokens take a user's name and a password as their PIN."""
+_PATH: Final = ("token", "manufacturer", "model", "serial", "slot-id", "object", "id", "type")
+_QUERY: Final = ("module-path", "pin-source")
+_LIKE_ADDRESS: Final = re.compile(r"$|\s*[A-Za-z][\w+-]*:|(?!\./).*([?;]| --?\w)")
+"""An empty text, a scheme, or the signs of an address or a command that lacks its scheme."""
+_FORMS: Final = "pkcs11:token=NAME;object=NAME?module-path=FILE or command:PROGRAM ARGUMENTS?public-key=FILE"
+
+
+class Device:
+    """A `Signer` at an address. After one failure it tries nothing more, so a wrong PIN costs one attempt.
+
+    Args:
+        folder: relative paths of the address begin there. Default: the current folder.
+        public: the public key, if it is known already.
+
+    Raises:
+        ConfigError: the address is malformed.
+    """
+
+    def __init__(self, address: str, folder: Path | None = None, public: PublicKey | None = None) -> None:
+        self.address, self.folder, self._public = address, folder or Path.cwd(), public
+        self._pin: str | None = None
+        self._is_checked = False
+        self._failure: ComityError | None = None
+        scheme, _, rest = address.partition(":")
+        rest, *files = re.split(r"[?&]public-key=", rest, maxsplit=1)
+        self._words: list[str] = []
+        if scheme.lower() == "pkcs11":
+            path, _, query = rest.partition("?")
+            self._path, self._query = _attributes(path, ";", _PATH), _attributes(query, "&", _QUERY)
+            self.name = f"pkcs11:{path}"
+            is_whole = bool(self._query.get("module-path"))
+        else:
+            with suppress(ValueError):
+                self._words = shlex.split(rest)
+            self.name = f"command:{''.join(self._words[:1])}"
+            is_whole = scheme == "command" and bool(self._words and files)
+        if not is_whole:
+            raise ConfigError(
+                f"Invalid key address. Expected {_FORMS}. If you meant a new key file, start the path with"
+                " `./`."
+            )
+        if files and public is None:
+            self._public = load_public(self.folder / Path(files[0]).expanduser())
+
+    @property
+    def public(self) -> PublicKey:
+        if self._public is None:
+            answer = self._ask_token(None)
+            self._public = PublicKey(suite=answer["suite"], value=bytes.fromhex(answer["public"]))
+        return self._public
+
+    @property
+    def key_id(self) -> bytes:
+        return key_id(self.public)
+
+    def sign(self, message: bytes) -> bytes:
+        """Return a signature that verifies.
+
+        Raises:
+            ConfigError: the address or the PIN is wrong, or the signature is not by the public key.
+            DeviceError: the device is gone, fails, or is too slow.
+        """
+        if self._failure is not None:
+            raise self._failure
+        try:
+            key = self.public
+            for signature in _possible_signatures(self._output_for(message), key):
+                if verify_signature(key, message, signature):
+                    return signature
+            raise ConfigError(
+                f"{self.name}: the output is not a valid signature by key {self.key_id.hex()[:16]}. Check"
+                " that you specified the correct public key. A signing command must print only the"
+                " signature, as raw bytes or base64."
+            )
+        except ComityError as exc:
+            self._failure = exc
+            raise
+
+    def check(self) -> None:
+        """Sign a text that is not a record, to see that the device works before anything is written."""
+        self._is_checked = self._is_checked or bool(self.sign(b"comity key check v1"))
+
+    def _output_for(self, message: bytes) -> bytes:
+        if not self._words:
+            return bytes.fromhex(self._ask_token(message)["signature"])
+        # Some programs need the size of their input in advance, which a pipe does not tell.
+        with tempfile.TemporaryFile() as file:
+            file.write(message)
+            file.seek(0)
+            return self._run(self._words, file)
+
+    def _ask_token(self, message: bytes | None) -> dict[str, Any]:
+        module = self.folder / os.fsdecode(self._query["module-path"])
+        if not module.is_file():
+            raise ConfigError(
+                f"{self.name}: the PKCS#11 module {module} does not exist. Install it, or correct"
+                " `module-path`."
+            )
+        self._pin = self._pin or self._given_pin()
+        asked = {
+            "module": str(module),
+            "path": {name: value.hex() for name, value in self._path.items()},
+            "pin": self._pin,
+            "message": None if message is None else message.hex(),
+        }
+        words = [sys.executable, "-P", str(Path(__file__).with_name("pkcs11_process.py"))]
+        lines = self._run(words, json.dumps(asked).encode()).splitlines()
+        answers = (line for line in reversed(lines) if line.startswith(b'{"'))
+        answer: dict[str, Any] = json.loads(
+            next(answers, b'{"gone": "the PKCS#11 module returned no response"}')
+        )
+        if "needs_pin" in answer:
+            if not sys.stdin.isatty() or not (typed := getpass.getpass(f"PIN for {visible(self.name)}: ")):
+                raise ConfigError(
+                    f"{self.name}: the token requires a PIN. Enter it in a terminal, set {PIN_VARIABLE}, or"
+                    " add &pin-source=FILE to the key address."
+                )
+            self._pin = typed
+            return self._ask_token(message)
+        for name, error in (("wrong", ConfigError), ("gone", DeviceError)):
+            if name in answer:
+                raise error(f"{self.name}: {answer[name]}")
+        return answer
+
+    def _given_pin(self) -> str | None:
+        if "pin-source" not in self._query:
+            return os.environ.get(PIN_VARIABLE) or None
+        file = self.folder / re.sub(r"^file:(//)?", "", os.fsdecode(self._query["pin-source"]))
+        return read_private(file, PIN_BYTES_MAX, "PIN").rstrip(b"\r\n").decode(errors="replace") or None
+
+    def _run(self, words: list[str], source: IO[bytes] | bytes) -> bytes:
+        """Run a program without a shell, and return its output. Bytes reach it through a pipe, never a file."""
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
+            try:
+                process = subprocess.Popen(  # noqa: S603  the operator's own command
+                    words,
+                    bufsize=0,
+                    stdin=subprocess.PIPE if isinstance(source, bytes) else source,
+                    stdout=out,
+                    stderr=errors,
+                    cwd=self.folder if self.folder.is_dir() else "/",
+                    env={name: value for name, value in os.environ.items() if name != PIN_VARIABLE},
+                    start_new_session=True,
+                )
+            except OSError as exc:
+                raise ConfigError(f"{self.name}: the program could not be started: {exc.strerror}") from exc
+            with process, _ended_as_by_ctrl_c():
+                try:
+                    if isinstance(source, bytes) and process.stdin is not None:
+                        with suppress(BrokenPipeError), process.stdin:
+                            process.stdin.write(source)
+                    self._await(process, (out, errors))
+                finally:
+                    if process.returncode is None:
+                        os.killpg(process.pid, signal.SIGKILL)
+            if process.returncode != 0:
+                printed = os.pread(errors.fileno(), OUTPUT_BYTES_MAX, 0).decode(errors="replace")
+                last = " ".join(printed.split())[-400:] or "no error output"
+                raise DeviceError(f"{self.name}: the program exited with status {process.returncode}: {last}")
+            return os.pread(out.fileno(), OUTPUT_BYTES_MAX, 0)
+
+    def _await(self, process: subprocess.Popen[bytes], files: tuple[IO[bytes], ...]) -> None:
+        limit, begun, is_shown = os.environ.get(TIMEOUT_VARIABLE) or str(TIMEOUT_S), time.monotonic(), False
+        if not re.fullmatch(r"[1-9][0-9]{0,5}", limit):
+            raise ConfigError(f"{TIMEOUT_VARIABLE} must be a whole number of seconds from 1 to 999999.")
+        while (waited := time.monotonic() - begun) < int(limit):
+            if waited >= SLOW_S and not is_shown:
+                sys.stderr.write(f"comity: waiting up to {limit} s for {visible(self.name)}\n")
+                is_shown = True
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(0.1)
+                return
+            if any(os.fstat(file.fileno()).st_size > OUTPUT_BYTES_MAX for file in files):
+                raise DeviceError(f"{self.name}: the program's output is too large to be a signature")
+        raise DeviceError(
+            f"{self.name}: timed out after {limit} s. Try again, or increase {TIMEOUT_VARIABLE}."
+        )
+
+
+KeyName: TypeAlias = Path | str | Device
+"""A key as a caller names it: a text is a file or an address."""
+
+
+def key_place(named: KeyName) -> Path | Device:
+    """The file or the device that is meant. A mistyped address never becomes the name of a new key file."""
+    if not isinstance(named, str):
+        return named
+    is_address = _LIKE_ADDRESS.match(named) and not os.path.exists(named)  # noqa: PTH110  it raises no error
+    return Device(named) if is_address else Path(named)
+
+
+@contextmanager
+def _ended_as_by_ctrl_c() -> Generator[None]:
+    """Let a command clean up if it is terminated, or loses its terminal, while it waits for a device."""
+    ending = (signal.SIGTERM, signal.SIGHUP) if threading.current_thread() is threading.main_thread() else ()
+    numbers = [number for number in ending if signal.getsignal(number) == signal.SIG_DFL]
+    try:
+        for number in numbers:
+            signal.signal(number, signal.default_int_handler)
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+
+
+def _attributes(text: str, separator: str, known: tuple[str, ...]) -> dict[str, bytes]:
+    attributes: dict[str, bytes] = {}
+    for name, equals, value in (pair.partition("=") for pair in text.split(separator) if pair):
+        if "pin-value" in f"{name}={value}":
+            raise ConfigError(
+                "A key address can't include `pin-value`, because addresses are stored and displayed. Set"
+                f" {PIN_VARIABLE}, use pin-source=FILE, or enter the PIN when prompted."
+            )
+        if name not in known or name in attributes or not equals:
+            raise ConfigError(
+                f"Invalid pkcs11: address. The supported attributes are {', '.join(_PATH)} before the `?`,"
+                f" and {', '.join(_QUERY)} after it. Each may appear once, as NAME=VALUE."
+            )
+        attributes[name] = unquote_to_bytes(os.fsencode(value))
+    return attributes
+
+
+def _possible_signatures(output: bytes, key: PublicKey) -> list[bytes]:
+    """The signatures that an output can mean: bytes or base64, also with Vault's prefix; for P-256, DER or `r || s`."""
+    signatures = [output]
+    with suppress(ValueError):
+        signatures.append(base64.urlsafe_b64decode(re.sub(rb"^vault:v\d+:", b"", output.strip()) + b"=="))
+    if key.suite != P256:
+        return signatures
+    for signature in tuple(signatures):
+        with suppress(ValueError, OverflowError):
+            signatures.append(b"".join(part.to_bytes(32) for part in decode_dss_signature(signature)))
+    return [low_s(signature) for signature in signatures]

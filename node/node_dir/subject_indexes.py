@@ -1,0 +1,157 @@
+"""Stores uploaded indexes of subjects in a home, searches them for a person, and reads them as lists for filters.
+
+A file is named by its digest, and never changes. `comity.node.data_subjects.subject_index` has the format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import mmap
+import os
+from collections.abc import Collection
+from typing import Literal
+
+from comity.node.client.permit_values import LISTED_BYTES, LISTED_MAX, ListedValues
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.subject_index_schemas import IndexPartForm
+from comity.node.data_subjects.subject_index import (
+    HASH_BYTES,
+    HEADING_BYTES_MAX,
+    INDEX_BYTES_MAX,
+    SPELLING,
+    Heading,
+    has_subject,
+    heading_of,
+    keyed,
+)
+from comity.node.node_dir.data_keys import derived_key
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translated
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import sha256
+
+
+def salt_of(start: str, partition: str) -> str:
+    """The salt of the version that is made under a start. Only later versions of a list have it, too."""
+    return sha256(id_in_form(start, "start") + partition.encode()).hex()
+
+
+def keep_part(home: Home, form: IndexPartForm) -> bool:
+    """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
+
+    Raises:
+        Refused: `form_invalid`: the part does not follow the one before, or the index has another digest.
+        ConfigError: the disk refuses.
+    """
+    digest = id_in_form(form.digest, "digest")
+    path, end = home.subject_index(digest), form.offset + len(form.data)
+    if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
+        raise Refused(
+            "form_invalid",
+            "Invalid upload of an index of person IDs. The part must lie within the index, and the index"
+            f" can be at most {INDEX_BYTES_MAX} bytes.",
+            422,
+        )
+    if path.exists():
+        return True
+    draft = path.with_suffix(".part")
+    with translated(path, "written"):
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
+            if form.offset > file.seek(0, os.SEEK_END):
+                raise Refused("form_invalid", "offset: the previous part has not been uploaded", 422)
+            file.seek(form.offset)
+            file.write(form.data)
+            if end < form.size:
+                return False
+            file.seek(0)
+            if hashlib.file_digest(file, "sha256").digest() != digest:
+                draft.unlink()
+                raise Refused("form_invalid", "digest: the uploaded parts don't match this digest", 422)
+            os.fsync(file.fileno())
+        draft.replace(path)
+        sync_folder(path.parent)
+    return True
+
+
+def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
+    """Check that the home has the index of a version, before a record names it.
+
+    Raises:
+        Refused: `form_invalid`: it has not, or the index is that of another version.
+    """
+    heading = heading_in(home, id_in_form(digest, "subjects"))
+    if heading is None or heading.salt not in salts:
+        raise Refused(
+            "form_invalid",
+            "subjects: the node has no index with this digest for this version. Upload the index of person"
+            " IDs before recording the version.",
+            422,
+        )
+
+
+def search(
+    home: Home, digest: bytes, subject: str
+) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
+    """The column of an index, and whether the index has a subject; or why it cannot be searched."""
+    try:
+        with (
+            home.subject_index(digest).open("rb") as file,
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index,
+        ):
+            heading = heading_of(index[:HEADING_BYTES_MAX])
+            if heading is None or hashlib.sha256(index).digest() != digest:
+                return "changed"
+            key = derived_key(home, heading.salt)
+            if keyed(key, "").hex() != heading.check:
+                return "key_missing"
+            return heading.column, has_subject(index, key, subject)
+    except ConfigError:
+        return "key_missing"
+    except OSError:
+        return "missing"
+    except ValueError:
+        # An empty file cannot be mapped.
+        return "changed"
+
+
+def column_of(home: Home, digest: bytes) -> str:
+    """The column whose subjects an index has; empty if the index cannot be read."""
+    return getattr(heading_in(home, digest), "column", "")
+
+
+def heading_in(home: Home, digest: bytes) -> Heading | None:
+    """The heading of an index; None if the index cannot be read."""
+    with contextlib.suppress(OSError), home.subject_index(digest).open("rb") as file:
+        return heading_of(file.read(HEADING_BYTES_MAX))
+    return None
+
+
+def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
+    """The subjects of an index, for work that leaves out rows by them.
+
+    Raises:
+        ConfigError: the index is missing, was changed, is too long, was made under another secret, or lacks spellings.
+    """
+    data, _ = read_file(home.subject_index(digest), HEADING_BYTES_MAX + 2 * LISTED_MAX * HASH_BYTES)
+    heading = heading_of(data[:HEADING_BYTES_MAX])
+    key = derived_key(home, heading.salt) if heading is not None else b""
+    if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
+        raise ConfigError(
+            "its index was modified or was built with a different secret, so the person IDs in the list"
+            " cannot be looked up"
+        )
+    places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
+    hashes, spellings = bytearray(), bytearray()
+    for at in places:
+        is_spelling = data.startswith(SPELLING, at + LISTED_BYTES)
+        (spellings if is_spelling else hashes).extend(data[at : at + LISTED_BYTES])
+    if len(hashes) > LISTED_MAX * LISTED_BYTES:
+        raise ConfigError(f"it has more than {LISTED_MAX} entries")
+    if in_any_spelling and hashes and not heading.spellings:
+        raise ConfigError(
+            "it was created by an earlier version of Comity, so it would miss IDs that are formatted"
+            " differently"
+        )
+    return ListedValues(key, bytes(hashes), heading.pseudonyms, bytes(spellings))

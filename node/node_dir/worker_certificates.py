@@ -1,0 +1,244 @@
+"""Makes, renews and loads the TLS certificates of the port for workers, and gives the value of `COMITY_CA`.
+
+The node makes its own certificate authority, which lasts for years, and a server certificate, which it renews by
+itself. Workers trust the authority, and nothing else does. An organization can give a certificate of its own instead.
+"""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from comity.node.node_dir.address import host_and_port
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.node_directory import Home
+from comity.node.node_dir.private_files import read_file, read_private, write_file
+from comity.protocol.errors import ConfigError
+
+AUTHORITY_DAYS: Final = 3_650
+"""Every worker has to get a new certificate when the authority ends."""
+SERVER_DAYS: Final = 90
+RENEW_DAYS: Final = 30
+"""Days before its end at which the node renews the server certificate."""
+EARLIER: Final = timedelta(days=1)
+"""A certificate begins a day before it is made, because a worker's clock may be slow."""
+FILE_BYTES_MAX: Final = 1_048_576
+LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+"""Names that every server certificate of the node has, for workers of other users on its machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Issuer:
+    """The node's own certificate authority."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+
+def names_of(config: Config) -> tuple[str, ...]:
+    """The names and addresses under which workers reach the node, the usual one first."""
+    host = host_and_port(config.workers_listen)[0]
+    named = config.workers_names or ((host,) if not ipaddress.ip_address(host).is_unspecified else ())
+    return tuple(dict.fromkeys((*named, *LOOPBACK)))
+
+
+def trusted_by_workers(home: Home, config: Config, now: int) -> str:
+    """The value of `COMITY_CA`: the certificate that workers trust, in base64 on one line.
+
+    Raises:
+        ConfigError: a file cannot be read or written, or holds no certificate.
+    """
+    if config.workers_ca_file:
+        certificate = _certificates(home.path / config.workers_ca_file)[-1]
+    else:
+        certificate = _authority(home, now).certificate
+    return base64.b64encode(certificate.public_bytes(Encoding.DER)).decode()
+
+
+def server_files(home: Home, config: Config, now: int) -> tuple[Path, Path]:
+    """The files of the server certificate and of its key. The node's own certificate is made anew if it ends soon.
+
+    Raises:
+        ConfigError: a file is missing, or is not what it has to be.
+    """
+    if config.workers_certificate_file:
+        return home.path / config.workers_certificate_file, home.path / config.workers_key_file
+    path = home.worker_server
+    issuer, names = _authority(home, now), names_of(config)
+    if not _is_still_good(path, issuer, names, now):
+        write_file(path, _new_server_pem(issuer, names, now))
+    return path, path
+
+
+def server_certificate(home: Home, config: Config) -> x509.Certificate:
+    """The certificate that the node shows to workers.
+
+    Raises:
+        ConfigError: there is none, or it cannot be read.
+    """
+    own = config.workers_certificate_file
+    return _certificates(home.path / own if own else home.worker_server)[0]
+
+
+def hosts_in(certificate: x509.Certificate) -> frozenset[str]:
+    """The names and addresses for which a certificate holds."""
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return frozenset()
+    return frozenset(
+        (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
+    )
+
+
+def load_into(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
+    """Show this certificate on new connections.
+
+    Raises:
+        ConfigError: the files cannot be read, or do not belong together.
+    """
+    try:
+        context.load_cert_chain(*files, password=_no_password)
+    except (OSError, ValueError) as exc:
+        reason = exc.strerror if isinstance(exc, OSError) and not isinstance(exc, ssl.SSLError) else exc
+        raise ConfigError(
+            f"Can't load {files[0]} and {files[1]} as a PEM certificate and its private key: {reason}"
+        ) from exc
+
+
+def _no_password() -> str:
+    raise ValueError("the key is encrypted, and the node can't prompt for a password")
+
+
+def _certificates(path: Path) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(read_file(path, FILE_BYTES_MAX)[0])
+    except ValueError as exc:
+        raise ConfigError(f"{path} doesn't contain a PEM certificate.") from exc
+
+
+def _authority(home: Home, now: int) -> _Issuer:
+    path = home.worker_authority
+    if not path.exists():
+        _make_authority(path, now)
+    data = read_private(path, FILE_BYTES_MAX, "private key")
+    try:
+        key = load_pem_private_key(data, password=None)
+        certificate = x509.load_pem_x509_certificate(data)
+    except (ValueError, TypeError) as exc:
+        raise ConfigError(f"{path} is corrupted. {_ANEW}") from exc
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ConfigError(f"{path} contains an unsupported type of key. {_ANEW}")
+    if certificate.not_valid_after_utc.timestamp() <= now:
+        raise ConfigError(f"The CA certificate in {path} has expired. {_ANEW}")
+    return _Issuer(certificate, key)
+
+
+_ANEW: Final = "Delete the file, restart the node, and issue new worker tokens with `comity worker issue`."
+
+
+def _make_authority(path: Path, now: int) -> None:
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node, for its workers")])
+    certificate = (
+        _builder(name, name, key, now, AUTHORITY_DAYS)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_usage(signs_certificates=True), critical=True)
+        .sign(key, SHA256())
+    )
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    try:
+        write_file(path, _pem(key, certificate), replace=False)
+    except ConfigError:
+        # A command and the node may make it at the same time. The first one counts.
+        if not path.exists():
+            raise
+
+
+def _new_server_pem(issuer: _Issuer, names: Sequence[str], now: int) -> bytes:
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Comity node")])
+    authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key())
+    certificate = (
+        _builder(subject, issuer.certificate.subject, key, now, SERVER_DAYS)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        .add_extension(x509.SubjectAlternativeName(list(map(_general_name, names))), critical=False)
+        .add_extension(authority, critical=False)
+        .sign(issuer.key, SHA256())
+    )
+    return _pem(key, certificate)
+
+
+def _is_still_good(path: Path, issuer: _Issuer, names: Sequence[str], now: int) -> bool:
+    """Whether the certificate in a file is still good for some time, for all names, and from this authority."""
+    if not path.exists():
+        return False
+    try:
+        certificate = _certificates(path)[0]
+        certificate.verify_directly_issued_by(issuer.certificate)
+    except (ConfigError, ValueError, TypeError, InvalidSignature):
+        return False
+    ends = certificate.not_valid_after_utc - timedelta(days=RENEW_DAYS)
+    return hosts_in(certificate) == frozenset(names) and ends.timestamp() > now
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: int, days: int
+) -> x509.CertificateBuilder:
+    at = datetime.fromtimestamp(now, UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(at - EARLIER)
+        .not_valid_after(at + timedelta(days=days))
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _general_name(name: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(name))
+    except ValueError:
+        return x509.DNSName(name)
+
+
+def _pem(key: ec.EllipticCurvePrivateKey, certificate: x509.Certificate) -> bytes:
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return private + certificate.public_bytes(Encoding.PEM)

@@ -1,0 +1,80 @@
+"""Opens a stopped node, so that `comity node prune` and `comity audit-mode` can sign with the node's key.
+
+Such a command signs a change of control in the node's coalitions.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import ExitStack, closing, contextmanager, redirect_stdout
+from dataclasses import replace
+from functools import partial
+
+from comity.node.clock import SystemClock
+from comity.node.coalition.asset_coverage import reach_of
+from comity.node.core.control_records import write_control
+from comity.node.core.core import CoalitionCore
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode, why_cannot_sign
+from comity.node.maintenance.pruning_plan import Plan, carry_out
+from comity.node.node_dir.node_directory import Home
+from comity.node.startup import HomeContents, open_core, open_cores, read_home_contents
+from comity.node.store.queries import Store
+from comity.node.store.record_removal import PrunedStore
+from comity.node.telemetry.metrics import Metrics
+from comity.protocol.errors import ConfigError
+
+
+@contextmanager
+def stopped_node(home: Home, held: Store | None = None) -> Generator[dict[Home, CoalitionCore]]:
+    """Take the stores, begin their logs and sign the audit mode, as a start does. Nothing is sent.
+
+    Args:
+        held: the store of the coalition `home`, if the caller has opened it.
+
+    Raises:
+        ConfigError, StoreError: the node could not start either. `StoreInUseError`: it runs.
+    """
+    house = read_home_contents(home)
+    # Log lines must not mix with the output of the command.
+    with ExitStack() as stack, redirect_stdout(sys.stderr):
+        stores = {home.store_at(house.config.store): held} if held is not None else {}
+        paths = {part.home: part.home.store_at(house.config.store) for part in (house, *house.further)}
+        for path in paths.values():
+            if path not in stores and path.exists():
+                stores[path] = stack.enter_context(closing(Store(path)))
+
+        def open_one(contents: HomeContents) -> CoalitionCore:
+            if paths[contents.home] not in stores:
+                raise ConfigError(f"The store {paths[contents.home]} does not exist.")
+            for_command = replace(contents, is_for_command=True, may_have_ended=True)
+            return open_core(stores.__getitem__, SystemClock(), Metrics(), for_command)
+
+        opened, out = open_cores(open_one, house, {})
+        first, *others = (core for _, core in opened)
+        for other in others:
+            first.coalitions.add(other)
+        first.coalitions.out = [reach_of(place) for place in out]
+        follow_audit_mode(first)
+        yield {part.home: core for part, core in opened}
+
+
+def prune_stopped(home: Home, store: PrunedStore, planned: Plan) -> bool:
+    """Sign a pruning in the coalition `home`, and carry it out. Returns whether the disk got its space back.
+
+    Raises:
+        ConfigError, StoreError: the node cannot sign there. Nothing is removed.
+    """
+    if not planned.rows:
+        return carry_out(store, planned, bool)
+    with stopped_node(home, store.held) as cores:
+        core = cores.get(home)
+        if core is None or core.is_set_back:
+            problem = why_cannot_sign(core) if core is not None else "the coalition cannot be opened"
+            raise ConfigError(
+                "Nothing was removed, because the node cannot sign a record of the pruning:"
+                f" {problem.removesuffix('.')}. Run `comity node doctor`."
+            )
+        sign = partial(write_control, core.store, core.identity.author, core.clock.now(), "pruned")
+        # A key that has no log here has never had a certificate in the coalition, so it signs no report there either.
+        return carry_out(store, planned, sign if core.log.origin else bool)

@@ -1,0 +1,189 @@
+"""A node's periodic tasks: refresh peers and files, end lists' periods, erase old values, withdraw stale intents.
+
+Keeps the peers of a running node, and the files that it writes for other programs, in line with one coalition.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+
+from comity.node.api.withdrawal_period_expiry import end_periods_within
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
+from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
+from comity.node.core.core import CoalitionCore
+from comity.node.core.peers import ended_peers, former_peers, peers_from
+from comity.node.core.service import Service
+from comity.node.intents.execution.out_of_date_versions import MISSING_S, last_withdrawal, marked_and_missing
+from comity.node.intents.runs.audit_mode_counting import note_alive
+from comity.node.intents.runs.held_run_updates import withdraw_overtaken
+from comity.node.maintenance.audit_mode_signing import follow_audit_mode
+from comity.node.maintenance.coalition_file_sync import GovernanceRecords, bring_up_to_date
+from comity.node.maintenance.proposal_files import files_of, keep_proposals
+from comity.node.startup import HomeContents, note_reach
+from comity.node.store.rows import DAY_S
+from comity.node.telemetry.instrumented_transport import RunningTransport
+from comity.node.views.node_state import governed
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.identifiers import member_of
+
+log = structlog.get_logger("comity.node")
+
+
+FOLLOW_EVERY_S: Final = 60.0
+"""Seconds between two refreshes if nothing arrives. So the node notices within a minute when a certificate begins or
+ends, or when a suspension ends."""
+LOOK_EVERY_S: Final = 3.0
+"""Seconds between two looks at the files with addresses."""
+FORGET_EVERY_S: Final = 3_600.0
+
+
+@dataclass
+class Upkeep:
+    """Follows the governance records of one coalition."""
+
+    house: HomeContents
+    core: CoalitionCore
+    service: Service
+    transport: RunningTransport
+    _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+    _held: set[bytes] = field(default_factory=set[bytes])
+
+    def listens(self) -> tuple[str, ...]:
+        return self.transport.addresses
+
+    def addresses(self) -> dict[str, tuple[str, ...]]:
+        """Map node names to addresses: those in the settings, else of the coalition file and of the node itself."""
+        file = self.house.file
+        try:
+            file = read_coalition(self.house.home.coalition)
+        except ConfigError as exc:
+            # The file was sound when the node started. Until somebody repairs it, the addresses from that time are
+            # used.
+            log.warning("coalition_file_unreadable", detail=str(exc))
+        listed = {node.node: node.addresses for entry in file.members for node in entry.nodes}
+        return joined_addresses(listed, self._stated) | dict(self.house.config.peers)
+
+    async def refresh(self) -> None:
+        """Set the peers from the certificates in force, sign the audit mode, and write `governed.json`."""
+        # The clock may have been set.
+        await self.service.call(self.core.follow_certificate)
+        own: tuple[str, ...] | None = None
+        with suppress(ConfigError):
+            # `comity node doctor` says what is wrong with the card.
+            own = read_card(self.house.home.card).addresses
+            await self.service.call(state_addresses, self.core, own)
+        self._stated = await self.service.call(stated_addresses, self.core)
+        addresses = self.addresses()
+        known: dict[str, tuple[str, ...]] = {}
+        for node, some in (addresses if own is None else addresses | {self.house.config.node: own}).items():
+            known[member_of(node)] = known.get(member_of(node), ()) + some
+        self.core.coalitions.addresses[self.core.coalition] = known
+        peers = [] if self.core.has_left() else await self.service.call(peers_from, self.core, addresses)
+        self.service.former = await self.service.call(former_peers, self.core)
+        await self.service.set_ended(await self.service.call(ended_peers, self.core))
+        try:
+            self.transport.set_peers(peers)
+        except ConfigError as exc:
+            # The transport keeps the peers that it had.
+            log.warning("peers_unusable", detail=str(exc))
+        await self.service.call(note_reach, self.core)
+        await self.service.call(lambda: follow_audit_mode(self.core, governed(self.core)))
+        await self.service.call(note_alive, self.core)
+        await self._write_coalition_files()
+
+    async def _write_coalition_files(self) -> None:
+        """Write epochs learned from other members into the home, so that its files match what the node decides by."""
+        learned = await self.service.call(GovernanceRecords.by, self.core)
+        if learned is None:
+            return
+        try:
+            if bring_up_to_date(self.house.home, learned):
+                log.info("coalition_written", epoch=len(learned.epochs) - 1)
+            file = self._with_own_addresses()
+            files = await self.service.call(files_of, self.core, file)
+            for draft in keep_proposals(self.house.home, files):
+                await self.service.call(self.core.choosing.hear, draft)
+        except (ConfigError, OSError) as exc:
+            # The node decides by its store. The files are for people and for the next start, which adds newer epochs
+            # from the store.
+            log.warning("coalition_not_written", detail=str(exc))
+
+    def _with_own_addresses(self) -> CoalitionFile:
+        """Return the home's coalition file, and bring the addresses of this node in it up to date.
+
+        If all members have moved, no node reaches another. With this file, one of them learns the address of this node.
+
+        Raises:
+            ConfigError: a file is unreadable, or cannot be written.
+        """
+        home, own = self.house.home, self.house.config.node
+        file, addresses = read_coalition(home.coalition), read_card(home.card).addresses
+        members = tuple(
+            replace(
+                entry,
+                nodes=tuple(replace(n, addresses=addresses) if n.node == own else n for n in entry.nodes),
+            )
+            for entry in file.members
+        )
+        if members != file.members:
+            file = replace(file, members=members)
+            write_coalition(home.coalition, file)
+        return file
+
+    async def follow_periods(self) -> None:
+        """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time.
+
+        It also fetches the versions that partners have put out of date, so that `uses` and reports list them.
+        """
+        changed = self.service.governance_changed()
+        while True:
+            with trio.move_on_after(FOLLOW_EVERY_S):
+                await changed.wait()
+            has_changed, changed = changed.is_set(), self.service.governance_changed()
+            if has_changed or self.core is self.core.coalitions.first:
+                await end_periods_within(self.service, self.house.home, math.inf)
+            if not self.core.is_alone:
+                await self.service.bring(partial(marked_and_missing, self.core, self._held), MISSING_S)
+
+    def _file_times(self) -> list[int]:
+        """When the files were last written that people and commands change while the node runs."""
+        times: list[int] = []
+        home = self.house.home
+        for path in (home.card, home.coalition, home.left, home.observed):
+            with suppress(OSError):
+                times.append(path.stat().st_mtime_ns)
+        return times
+
+    async def follow(self) -> None:
+        """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
+
+        Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
+        erases withheld values that are too old. After a withdrawal it erases all earlier values, because it does not
+        know which are the person's.
+        """
+        forget_at, last_seen = trio.current_time(), 0
+        while True:
+            withdrawn_at = await self.service.call(last_withdrawal, self.core)
+            if trio.current_time() >= forget_at or withdrawn_at > last_seen:
+                kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
+                await self.service.call(self.core.store.forget_withheld, max(kept_since, withdrawn_at + 1))
+                forget_at, last_seen = trio.current_time() + FORGET_EVERY_S, withdrawn_at
+            changed, written = self.service.governance_changed(), self._file_times()
+            await self.service.unharmed("this node", self.refresh)
+            if withdrawn := await self.service.call(withdraw_overtaken, self.core):
+                log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
+            with trio.move_on_after(FOLLOW_EVERY_S):
+                while True:
+                    with trio.move_on_after(LOOK_EVERY_S):
+                        await changed.wait()
+                    if changed.is_set() or self._file_times() != written:
+                        break

@@ -1,0 +1,247 @@
+"""Signs approvals, declines and launch tickets for people, and warns if their credential does not cover them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, overload
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.evaluation.approvals import DECLINED
+from comity.node.client.json_values import plain
+from comity.node.messages.escaping import is_visible
+from comity.node.messages.validation_errors import misfit
+from comity.node.signing import step_options
+from comity.node.signing.context import BEFORE_S, body_of, credential_body, now
+from comity.protocol import limits
+from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
+from comity.protocol.bodies.governance import Credential, Revocation
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import SHOWN, pattern_matches, pattern_within
+from comity.protocol.serialization.name_escaping import whole_pattern
+
+if TYPE_CHECKING:
+    from comity.node.client.responses import IntentDetails
+
+# Programs for earlier releases import these names from here.
+NO_CODE: Final = step_options.NO_CODE
+RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
+STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
+StepWords = step_options.StepOptions
+step_form = step_options.step_form
+
+
+def intent_body(record: SignedRecord) -> Intent:
+    """The body of an intent.
+
+    Raises:
+        ConfigError: the record is not an intent.
+    """
+    return body_of(record, Intent, "an intent")
+
+
+@overload
+def shown_intent(details: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+@overload
+def shown_intent(*, said: IntentDetails, record: SignedRecord) -> IntentDetails: ...
+def shown_intent(
+    details: IntentDetails | None = None,
+    record: SignedRecord | None = None,
+    *,
+    said: IntentDetails | None = None,
+) -> IntentDetails:
+    """An intent as the node shows it, with everything that is signed taken from the record itself.
+
+    Args:
+        said: the name of `details` before Comity 0.4.0.
+
+    Raises:
+        ConfigError: the record is not an intent.
+    """
+    if details is None:
+        details, said = said, None
+    if details is None or record is None or said is not None:
+        raise TypeError("shown_intent() takes a record, and either `details` or `said`")
+    body = intent_body(record)
+    return {
+        **details,
+        "intent": record.id.hex(),
+        "member": record.header.member,
+        "at": record.header.at,
+        "realm": record.header.realm,
+        "requester": body.requester,
+        "purpose": body.purpose,
+        "body": plain(body),
+        "digest": record.header.body.digest.hex(),
+    }
+
+
+def approval_notes(shown: IntentDetails, credential: SignedRecord) -> list[str]:
+    """Notes for the approver before signing. Each gives a reason why the approval might change nothing."""
+    body = credential_body(credential)
+    notes: list[str] = []
+    if shown["standing"] in ("permitted", "refused", "expired", "withdrawn"):
+        notes.append(
+            f"This request's status is {shown['standing']}, so an approval has no effect unless the request"
+            " is submitted again."
+        )
+    if shown.get("outdated"):
+        notes.append(
+            "One of the inputs has a newer version. Approving this request doesn't cover the newer version."
+        )
+    if now() >= shown["body"]["expires"]:
+        notes.append("This request is no longer open, so an approval has no effect.")
+    if "approve" not in body.actions:
+        notes.append(
+            f"The credential for {body.subject} doesn't allow approvals, so this approval will be ignored."
+            " Issue a credential with --action approve."
+        )
+    assets = [group["asset"] for group in shown["body"]["classes"]]
+    missed = [
+        asset for asset in assets if not any(pattern_matches(pattern, asset) for pattern in body.assets)
+    ]
+    if missed:
+        notes.append(
+            f"The credential for {body.subject} doesn't cover {', '.join(missed)}, so this approval will be"
+            " ignored for those assets. Issue a credential that includes them with --asset."
+        )
+    if body.purposes and shown["purpose"] not in body.purposes:
+        notes.append(
+            f"The credential for {body.subject} is limited to other purposes ({', '.join(body.purposes)}),"
+            " so this approval will be ignored. Issue a credential with the matching --purpose."
+        )
+    if now() >= body.not_after:
+        notes.append(
+            f"The credential for {body.subject} has expired, so this approval will be ignored. To renew the"
+            " credential, use `comity renew`."
+        )
+    return notes
+
+
+def beyond_credential(credential: Credential, words: TicketWords, member: str) -> list[str]:
+    """The points in which a ticket asks for more than its credential allows.
+
+    Every voter refuses a step under such a ticket, so it is probably a mistake.
+    """
+    has = f"the credential for {credential.subject}"
+    problems: list[str] = []
+    if "materialize" not in credential.actions:
+        problems.append(
+            f"{has} allows only {', '.join(credential.actions)}, but a run requires the materialize action"
+        )
+    if now() >= credential.not_after:
+        problems.append(f"{has} has expired")
+    if words.purpose and credential.purposes and words.purpose not in credential.purposes:
+        problems.append(f"--purpose {words.purpose}: {has} is limited to {', '.join(credential.purposes)}")
+    for text in words.assets:
+        wanted = whole_pattern(text, member=member, domains=words.domains)
+        if not any(pattern_within(wanted, p) or pattern_within(p, wanted) for p in credential.assets):
+            problems.append(f"--asset {text}: {has} covers only {', '.join(credential.assets)}")
+    return problems
+
+
+def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecord:
+    """Sign an approval of an intent, bound to the body that was shown.
+
+    Raises:
+        ConfigError: the record is not an intent.
+    """
+    _require_intent(intent, "approved")
+    at = now()
+    body = Observation(
+        salt=NO_SALT, claim="approval", shown=intent.header.body.digest, not_after=at + hours * 3_600
+    )
+    return holder.write(
+        "observation", body, at, subject=(intent.id,), outcome="approved", realm=intent.header.realm
+    )
+
+
+def _require_intent(record: SignedRecord, deed: str) -> None:
+    if record.header.kind != "intent":
+        raise ConfigError(f"Only an intent can be {deed}, but this record is of kind {record.header.kind}.")
+
+
+def require_reason(reason: str) -> None:
+    """Raises: ConfigError: the reason is empty, too long, not one line, or moves the cursor or turns the text."""
+    seen = any(is_visible(char) and not char.isspace() for char in reason)
+    if not seen or len(reason) > NAME_BYTES_MAX or re.match(SHOWN, reason) is None:
+        raise ConfigError(
+            f"The reason must be a single line of 1 to {NAME_BYTES_MAX} characters, with no invisible"
+            " characters."
+        )
+
+
+def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord:
+    """Sign that somebody who was asked for an approval declines it. The record is bound to the body that was shown.
+
+    Raises:
+        ConfigError: the record is not an intent, or `require_reason` refuses the reason, which the requester sees.
+    """
+    _require_intent(intent, "declined")
+    require_reason(reason)
+    body = Observation(
+        salt=NO_SALT, claim=DECLINED, shown=intent.header.body.digest, parameters={"reason": reason}
+    )
+    return holder.write(
+        "observation", body, now(), subject=(intent.id,), outcome="observed", realm=intent.header.realm
+    )
+
+
+def withdrawal(holder: Author, *records: str) -> SignedRecord:
+    """Sign that the author of some approvals or declines, given by their ids, takes them back.
+
+    Decisions that were made with an approval stand. It counts for no further decision.
+    """
+    body = Revocation(salt=NO_SALT, reason="withdrawn")
+    return holder.write("revocation", body, now(), subject=tuple(map(bytes.fromhex, records)))
+
+
+TICKET_MINUTES: Final = 10_080
+"""How long a ticket is valid by default: as long as a run is held. A run that waits needs its ticket to the end."""
+
+
+@dataclass(frozen=True, slots=True)
+class TicketWords:
+    """The contents of a launch ticket to be signed. Asset patterns may omit your organization's domain.
+
+    `domains` lists the domains under which members write assets, if you know them.
+    """
+
+    run: str
+    job: str
+    assets: tuple[str, ...]
+    partitions: tuple[str, ...] = ()
+    purpose: str = ""
+    minutes: int = TICKET_MINUTES
+    domains: Collection[str] = ()
+
+
+def launch_ticket(holder: Author, words: TicketWords) -> SignedRecord:
+    """Sign a launch ticket as the holder of a credential.
+
+    Raises:
+        ConfigError: A value in `words` is invalid.
+    """
+    at = now()
+    raw = {
+        "salt": NO_SALT,
+        "run": words.run,
+        "job": words.job,
+        "assets": sorted(
+            {whole_pattern(text, member=holder.member, domains=words.domains) for text in words.assets}
+        ),
+        "not_before": at - BEFORE_S,
+        "not_after": at + words.minutes * 60,
+        "partitions": sorted(set(words.partitions)),
+        "purpose": words.purpose,
+    }
+    try:
+        body = msgspec.convert(raw, LaunchTicket, strict=True, builtin_types=(bytes,))
+    except msgspec.ValidationError as exc:
+        raise ConfigError(f"Invalid launch ticket: {misfit(exc, raw)}") from exc
+    return holder.write("launch_ticket", body, at)

@@ -1,0 +1,497 @@
+"""Gives commands their node directory, signing key, passphrase and client; resolves short ids; delivers records.
+
+Signs for the commands with the key of an organization, a person or an agent, and delivers the records.
+A record is written to a file, published through the local node, or both.
+Keys and records are imported where they are used: a command that only reads starts without them.
+"""
+
+from __future__ import annotations
+
+import base64
+import getpass
+import os
+import sys
+import time
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from comity.node.clock import SystemClock
+from comity.node.node_dir.config import Config, read_config
+from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY, Home, find_home
+from comity.node.node_dir.private_files import PUBLIC, read_file, write_file
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.limits import RECORD_BYTES_MAX
+from comity.protocol.serialization import name_escaping
+from comity.protocol.serialization.encoding import Form
+from comity.protocol.serialization.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
+from comity.protocol.serialization.name_escaping import with_article
+
+if TYPE_CHECKING:
+    from comity.attestation.authority.authoring import Author
+    from comity.node.client import NodeClient
+    from comity.node.client.node_client import Role
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.node_dir.keystore import Passphrase
+    from comity.node.node_dir.signing_devices import Device, KeyName
+    from comity.protocol.bodies.governance import Credential
+    from comity.protocol.serialization.envelope import SignedRecord
+
+F = TypeVar("F", bound=Form)
+
+PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
+BEFORE_S: Final = 300
+"""A record is valid from this long before it is signed, because the clocks of the members differ."""
+STARTING_S: Final = 180.0
+"""Seconds that a command waits for a node that is starting. It takes a few, and a minute on a busy machine."""
+LOOK_EVERY_S: Final = 0.1
+"""Seconds between two looks at a node that is starting."""
+PREFIX_MIN: Final = 6
+"""The fewest digits of a shortened id."""
+DAY_S: Final = 86_400
+"""Programs for earlier releases import it from here."""
+
+
+def now() -> int:
+    """Whole seconds since 1970, by this machine's clock."""
+    return SystemClock().now()
+
+
+def whole_pattern(member: str, text: str) -> str:
+    """`spelling.whole_pattern`, as programs for earlier releases call it."""
+    return name_escaping.whole_pattern(text, member=member)
+
+
+def passphrase_from(file: Path | None) -> Passphrase:
+    """Return a function that gets the passphrase of an encrypted key, from a file or from the terminal."""
+
+    def ask(key: Path) -> bytes:
+        if file is not None:
+            data, shared = read_file(file, PASSPHRASE_FILE_BYTES_MAX)
+            if shared:
+                raise ConfigError(
+                    f"The passphrase file {file} is accessible to other users. To fix this, run:",
+                    command=f"chmod 600 {file}",
+                )
+            return data.rstrip(b"\r\n")
+        if not sys.stdin.isatty():
+            raise ConfigError(
+                f"The key {key} is encrypted, and there is no terminal to prompt for its passphrase. Provide"
+                " the passphrase with --passphrase-file."
+            )
+        return getpass.getpass(f"Passphrase for {key}: ").encode()
+
+    return ask
+
+
+@dataclass(frozen=True, slots=True)
+class Hand:
+    """A signing context: the node directory that a command or program uses to sign records.
+
+    Attributes:
+        asks: The ID, in hex, of the coalition to specify in requests to the node. If empty, the node chooses.
+        resumes: Whether to restart a local node that has stopped, even for operator requests.
+        places: A cache of the keys that have been looked up, so that a hardware device prompts for its PIN only once
+            per command.
+    """
+
+    home: Home
+    passphrase: Passphrase
+    is_named: bool = True
+    asks: str = ""
+    resumes: bool = False
+    places: dict[object, Path | Device] = field(default_factory=dict[object, Any], compare=False)
+
+    @classmethod
+    def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
+        """Open a node directory. If `home` is None, use the same directory as the CLI, such as `COMITY_HOME`.
+
+        Raises:
+            Refused: The specified coalition was not found in the node directory.
+        """
+        is_named = home is not None or HOME_VARIABLE in os.environ
+        place, asks = find_home(home, os.environ), ""
+        if coalition or place.has_several:
+            from comity.node.coalition.memberships import chosen_coalition
+
+            place, asks = chosen_coalition(place, coalition)
+        return cls(place, passphrase_from(passphrase_file), is_named, asks)
+
+    def within(self, coalition: bytes | None) -> Hand:
+        """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
+        from comity.node.coalition.memberships import place_of
+
+        if coalition is None:
+            return self
+        return replace(self, home=place_of(self.home, coalition), asks=coalition.hex())
+
+    def holding(self, named: str) -> Hand:
+        """The same home, for the coalition of a record that is named by its file or its id."""
+        is_open = self.home.undecided is not None and not self.asks
+        return self.within(self.record(named).header.coalition) if named and is_open else self
+
+    def config(self) -> Config:
+        """Raises: ConfigError: there is no home, or it has no sound settings."""
+        self.require_made()
+        return read_config(self.home.config)
+
+    def require_made(self) -> None:
+        """Raises: ConfigError: there is no home, as can happen at the default path of a command without `--home`."""
+        if not self.home.config.exists():
+            raise ConfigError(
+                f"{self.home.path} is not a node directory. Specify one with --home DIR or COMITY_HOME, or"
+                " create one with `comity node init`."
+            )
+
+    def coalition(self) -> CoalitionFile:
+        """Raises: ConfigError: the home belongs to no coalition."""
+        from comity.node.coalition.coalition_file import read_coalition
+
+        self.require_made()
+        if not self.home.coalition.exists():
+            raise ConfigError(
+                f"{self.home.path} doesn't belong to any coalition yet. To join one, run `comity coalition"
+                " join FILE`."
+            )
+        return read_coalition(self.home.coalition)
+
+    def coalition_id(self) -> bytes:
+        """Raises: ConfigError: as `coalition`."""
+        coalition = self.coalition().coalition
+        if coalition is None:
+            raise ConfigError(f"The coalition in {self.home.coalition} has not been created yet.")
+        return coalition
+
+    def domains(self) -> frozenset[str]:
+        """The domains in which members of the home's coalitions write assets, or wrote them.
+
+        Raises:
+            ConfigError: the coalition's file cannot be read.
+        """
+        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.coalition.epoch_signing import epoch_of
+
+        if self.home.has_several:
+            from comity.node.coalition.asset_coverage import reach_of
+
+            return frozenset(domain for place in self.home.places() for domain in reach_of(place).domains)
+        epochs = [epoch for home in self.home.coalitions() for epoch in read_coalition(home.coalition).epochs]
+        members = [member for epoch in epochs for member in epoch_of(epoch).members]
+        return frozenset(domain for member in members for domain in member.namespaces)
+
+    def domains_told(self) -> frozenset[str]:
+        """The domains that a wildcard stands for in a record. Partners learn no members of other coalitions by it."""
+        from comity.node.coalition.asset_coverage import reach_of
+
+        is_shared = self.home.has_several and len(self.coalition().in_force) > 1
+        return reach_of(self.home).domains if is_shared else self.domains()
+
+    def organization(self, key: KeyName | None, coalition: bytes | None) -> Author:
+        """Return the author that signs for the organization with its own key.
+
+        Raises:
+            ConfigError: the key is not here.
+        """
+        from comity.attestation.authority.authoring import Author
+        from comity.node.node_dir.keystore import author_from_key
+        from comity.node.node_dir.remembered_devices import salt_secret
+        from comity.node.node_dir.signing_devices import Device
+
+        self.require_made()
+        path = self._usual_key(coalition) if key is None else self.place(key)
+        if isinstance(path, Device):
+            return Author(self.config().member, path, salt_secret(self.home), coalition=coalition)
+        if not path.exists():
+            raise ConfigError(
+                f"The organization key was not found at {path}. Use --organization-key to specify the key"
+                " file, or a pkcs11: or command: key address."
+            )
+        return author_from_key(path, self.config().member, coalition=coalition, passphrase=self.passphrase)
+
+    def place(self, key: KeyName) -> Path | Device:
+        """The file or the device that a name means."""
+        from comity.node.node_dir.signing_devices import key_place
+
+        if key not in self.places:
+            self.places[key] = key_place(key)
+        return self.places[key]
+
+    def _usual_key(self, coalition: bytes | None) -> Path | Device:
+        """The key in the home, or a remembered one. The keys in force decide, and first the one on the card."""
+        from comity.node.coalition.cards import read_card
+        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.node_dir.keystore import companion, load_public
+        from comity.node.node_dir.remembered_devices import recalled, remembered
+
+        path, known = self.home.key(ORGANIZATION_KEY), remembered(self.home)
+        if not known:
+            return path
+        card = read_card(self.home.card)
+        files = (read_coalition(place.coalition) for place in self.home.coalitions())
+        keys = [key for f in files if coalition in (None, f.coalition) for key in f.keys_of(card.member)]
+        for key in sorted(
+            keys or [card.organization_key], key=lambda candidate: candidate != card.organization_key
+        ):
+            if key in known:
+                if key not in self.places:
+                    self.places[key] = recalled(self.home, known[key])
+                return self.places[key]
+            if path.exists() and companion(path).exists() and load_public(companion(path)) == key:
+                break
+        return path
+
+    def holder(self, key: Path, credential: SignedRecord) -> Author:
+        """Return an `Author` that signs records as the credential's holder, using the holder's private key.
+
+        Raises:
+            ConfigError: The key doesn't match the credential.
+        """
+        from comity.node.node_dir.keystore import author_from_key
+
+        body = credential_body(credential)
+        author = author_from_key(
+            key,
+            credential.header.member,
+            authority=credential.id,
+            coalition=credential.header.coalition,
+            passphrase=self.passphrase,
+        )
+        if author.signer.public != body.key:
+            raise ConfigError(f"The key {key} doesn't match the credential for {body.subject}.")
+        return author
+
+    def credential(self, named: str) -> SignedRecord:
+        """Load a credential from a file, or look it up on your node by its full or abbreviated ID.
+
+        If the credential has expired and has been renewed, this method returns the renewed credential, so that people
+        can keep using their existing files.
+
+        Raises:
+            ConfigError: The record is not a credential.
+            NodeError: The node didn't respond, or the record was not found on the node.
+        """
+        record = self.record(named, "credential")
+        return record if now() < credential_body(record).not_after else self._renewal_of(record)
+
+    def _renewal_of(self, ended: SignedRecord) -> SignedRecord:
+        from comity.node.client import NodeError
+
+        try:
+            rows = self.within(ended.header.coalition).reader().credentials()
+        except (NodeError, ConfigError):
+            return ended
+        by_id = {row["credential"]: row for row in rows}
+        for row in (row for row in rows if row["state"] == "in force"):
+            before = row
+            while (earlier := by_id.get(before.get("previous") or "")) and earlier["key"] == row["key"]:
+                if earlier["state"] not in ("expired", "replaced"):
+                    break
+                if (before := earlier)["credential"] == ended.id.hex():
+                    return self.record(row["credential"])
+        return ended
+
+    def id_of(self, text: str, *kinds: str) -> str:
+        """The whole id of a record that the local node holds, from the first digits of the id.
+
+        Args:
+            kinds: the kinds that the record may be of. If none is given, any kind is accepted.
+
+        Raises:
+            ConfigError: the text is not an id, no id or several ids begin with it, or the record is of another kind.
+            NodeError: the node does not answer.
+        """
+        if is_id(text):
+            return text
+        if len(text) < PREFIX_MIN or len(text) > 2 * DIGEST_BYTES or not _HEX.issuperset(text):
+            raise ConfigError(
+                f"{text!r} is not a valid ID. Specify all 64 hex digits, or at least the first {PREFIX_MIN}."
+            )
+        held = self.reader().ids(text)
+        matches = [row for row in held if not kinds or row["kind"] in kinds]
+        wanted = " or ".join(kind.replace("_", " ") for kind in kinds) or "record"
+        if len(matches) == 1:
+            return str(matches[0]["id"])
+        if matches:
+            raise ConfigError(
+                f"The ID prefix {text} is ambiguous, because it matches {len(matches)} records. Specify more"
+                " digits."
+            )
+        if held:
+            raise ConfigError(
+                f"The ID prefix {text} matches {with_article(held[0]['kind'])}, but {with_article(wanted)}"
+                " is required."
+            )
+        raise ConfigError(f"This node has no {wanted} with an ID that starts with {text}.")
+
+    def record(self, named: str, *kinds: str) -> SignedRecord:
+        """A record, by its file or by its id at the local node, which may be shortened.
+
+        Args:
+            kinds: the kinds that a shortened id may be of. If none is given, any kind is accepted.
+
+        Raises:
+            ConfigError: the file does not hold a record, or no id or several ids begin with the text.
+            NodeError: the node does not answer, or does not know the record.
+        """
+        if is_id(named) or is_prefix(named):
+            whole = self.id_of(named, *kinds)
+            answer = self.reader().record(whole)
+            record = decoded(base64.b64decode(answer["record"]), f"record {whole[:16]} from the node")
+            if record.id.hex() != whole:
+                raise ConfigError(
+                    f"The node returned a different record than the one requested ({whole[:16]})."
+                )
+            return record
+        if not Path(named).exists() and "/" not in named and "." not in named:
+            raise ConfigError(
+                f"{named} is neither an existing file nor a valid ID. An ID has 64 hex digits, and you must"
+                f" specify at least the first {PREFIX_MIN}."
+            )
+        data, _ = read_file(Path(named), RECORD_BYTES_MAX)
+        return decoded(data, named)
+
+    def _client(self, role: Role) -> NodeClient:
+        # Only commands that ask a node need it.
+        from comity.node.client import NodeClient
+
+        return NodeClient.of_home(self.home.path, role).within(self.asks)
+
+    def await_start(self) -> None:
+        """Wait until a node that is starting answers, or ends. It may have read its files before they were changed.
+
+        Raises:
+            NodeStartingError: it still starts after `STARTING_S` seconds.
+        """
+        from comity.node.client.local_node import is_listening
+        from comity.node.client.node_errors import NodeStartingError
+        from comity.node.os_utils.process_lock import has_process
+
+        end = time.monotonic() + STARTING_S
+        while has_process(self.home.path) and not is_listening(self.home.path):
+            if time.monotonic() > end:
+                raise NodeStartingError(
+                    f"The node in {self.home.path} is still starting after {STARTING_S:g} seconds and may"
+                    " not have picked up this change.",
+                    hint=(
+                        "Wait for the node with `comity node status --until quorum`, then run this command"
+                        " again."
+                    ),
+                )
+            time.sleep(LOOK_EVERY_S)
+
+    def reader(self) -> NodeClient:
+        """A client that only looks. If there is no home, and none is named, it asks the local node of this folder.
+
+        Raises:
+            ConfigError: the home has no token.
+        """
+        if not self.is_named and not self.home.config.exists():
+            from comity.node.client import NodeClient
+            from comity.node.client.local_node import latest_local_node
+
+            local = latest_local_node(Path.cwd())
+            if local is not None:
+                return NodeClient.of_home(local.home, "reader")
+        return self._client("reader")
+
+    def operator(self) -> NodeClient:
+        """Raises: ConfigError: the home has no token, or its local node does not start."""
+        from comity.node.client.local_node import local_node_at
+
+        if self.resumes and (local := local_node_at(self.home.path)) is not None:
+            local.resume()
+        return self._client("operator")
+
+    def bridge(self) -> NodeClient:
+        """Raises: ConfigError: the home has no token."""
+        return self._client("bridge")
+
+    def deliver(self, record: SignedRecord, out: Path | None, *, publish: bool = True) -> dict[str, Any]:
+        """Write a record to a file, or publish it through the local node. Returns what was done.
+
+        Raises:
+            ConfigError: the file cannot be written.
+            NodeError: the node does not answer, or refuses it.
+        """
+        done: dict[str, Any] = {"record": record.id.hex(), "kind": record.header.kind}
+        if out is not None:
+            write_record(out, record)
+            done["file"] = str(out)
+        done["published"] = publish
+        if publish:
+            done["told"] = self.operator().submit_record(record.encoded()).get("told", [])
+        return done
+
+
+def write_record(out: Path, record: SignedRecord) -> None:
+    """Write a record to a new file. An existing file is never replaced, because it may be a key.
+
+    Raises:
+        ConfigError: the file exists already, or cannot be written.
+    """
+    if out.exists():
+        raise ConfigError(f"{out} already exists. Choose a different file name.")
+    write_file(out, record.encoded(), mode=PUBLIC)
+
+
+def decoded(data: bytes, source: str) -> SignedRecord:
+    """Raises: ConfigError: the bytes are no signed record. The message begins with `source`."""
+    from comity.protocol.serialization.envelope import decode_record
+
+    try:
+        return decode_record(data)
+    except DecodeError as exc:
+        raise ConfigError(f"{source}: not a valid signed record: {exc}") from exc
+
+
+def credential_body(record: SignedRecord) -> Credential:
+    """Raises: ConfigError: the record is not a credential."""
+    from comity.protocol.bodies.governance import Credential
+
+    return body_of(record, Credential, "a credential")
+
+
+def body_of(record: SignedRecord, form: type[F], wanted: str) -> F:
+    """Raises: ConfigError: the record is of another kind. `wanted` names the needed kind, with its article."""
+    from comity.protocol.serialization.body_decoding import decode_body
+
+    name = f"Record {record.id.hex()[:16]}"
+    try:
+        body: Form = decode_body(record)
+    except DecodeError as exc:
+        raise ConfigError(f"{name} is not {wanted}: {exc}") from exc
+    if not isinstance(body, form):
+        raise ConfigError(f"{name} is of kind {record.header.kind}, but {wanted} is required.")
+    return body
+
+
+_HEX: Final = frozenset("0123456789abcdef")
+
+
+def is_id(text: str) -> bool:
+    return len(text) == 2 * DIGEST_BYTES and _HEX.issuperset(text)
+
+
+def is_prefix(text: str) -> bool:
+    """Whether a text can be the beginning of an id, and is not the name of a file."""
+    return PREFIX_MIN <= len(text) < 2 * DIGEST_BYTES and _HEX.issuperset(text) and not Path(text).exists()
+
+
+def whole_subject(member: str, text: str) -> str:
+    """The SPIFFE id of a person, agent or code location of a member.
+
+    Raises:
+        ConfigError: the text is not a SPIFFE id, or it belongs to another member.
+    """
+    whole = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
+    if not has_form(whole, SpiffeId):
+        raise ConfigError(
+            f"Invalid subject {text!r}. Use a lowercase identifier that doesn't contain a person's name,"
+            " such as `operator/7f3a`."
+        )
+    if member_of(whole) != member:
+        raise ConfigError(
+            f"{whole} doesn't belong to {member}. An organization can issue credentials only to its own"
+            " subjects."
+        )
+    return whole

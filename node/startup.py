@@ -1,0 +1,435 @@
+"""Opens a node directory at the start: reads its files, checks clock, certificate and store, and builds the cores.
+
+Each coalition gets its core on its own store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import structlog
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import SigningKey, key_id
+from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.state_machines.record_set import Admission
+from comity.node.access_checks.authorization import may_roll_back_to
+from comity.node.client.problems import join_sentences
+from comity.node.clock import Clock
+from comity.node.coalition.asset_coverage import CoveredAssetsKeeper, reach_of
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.epoch_signing import certificate_for, epoch_of
+from comity.node.coalition.memberships import memberships, taken_part_in, unreadable
+from comity.node.core.coalitions import set_back
+from comity.node.core.control_records import controls
+from comity.node.core.core import CoalitionCore, CoreCallbacks
+from comity.node.core.identity import Identity
+from comity.node.core.lost_records import MARGIN_S, lost_since
+from comity.node.core.own_log import OwnLog
+from comity.node.intents.execution import sealing_keys, vouchers
+from comity.node.maintenance.audit_mode_signing import SignedAuditMode
+from comity.node.maintenance.disk_revert import is_set_back, note_set_back
+from comity.node.maintenance.proposal_files import resume_proposals
+from comity.node.node_dir.config import Config, read_config
+from comity.node.node_dir.keystore import load_seed, salt_key_of
+from comity.node.node_dir.node_directory import NODE_KEY, TRANSPORT_KEY, Home
+from comity.node.node_dir.private_files import write_file
+from comity.node.node_dir.restore_history import follow_restores, read_restores, renew_command
+from comity.node.node_dir.secret_files import read_bearer_token, read_secret
+from comity.node.node_dir.share_state import read_partner_shares, read_shares
+from comity.node.node_dir.tokens import read_tokens
+from comity.node.store.queries import Store
+from comity.node.store.state_rows import Loss
+from comity.node.telemetry.instrumented_core import WatchedCore
+from comity.node.telemetry.metrics import Metrics
+from comity.protocol.bodies.execution import Actuation
+from comity.protocol.bodies.governance import NodeCertificate
+from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
+from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
+from comity.protocol.serialization.toml_values import date_of
+from comity.protocol.serialization.verified import only
+
+log = structlog.get_logger("comity.node")
+
+
+@dataclass(frozen=True, slots=True)
+class HomeContents:
+    """Everything that a node reads from its home, for one coalition. The repr leaves out the secrets.
+
+    Attributes:
+        further: for the first coalition, the same for each other one.
+        unreadable: for the first coalition, those whose files cannot be read, each with the error.
+        may_have_ended: whether the coalition is opened even if the node's certificate in it has ended.
+        is_for_command: whether a command opens the store of a stopped node. It resumes no intents.
+        is_past: whether the organization takes part in other coalitions, and in this one no longer.
+    """
+
+    home: Home
+    config: Config
+    file: CoalitionFile
+    node_seed: bytes = field(repr=False)
+    transport_seed: bytes = field(repr=False)
+    tokens: dict[str, bytes] = field(repr=False)
+    notify_secret: bytes = field(default=b"", repr=False)
+    openlineage_token: bytes = field(default=b"", repr=False)
+    ballot_seeds: tuple[bytes, ...] = field(default=(), repr=False)
+    further: tuple[HomeContents, ...] = ()
+    is_past: bool = False
+    unreadable: tuple[tuple[Home, ConfigError], ...] = ()
+    may_have_ended: bool = False
+    is_for_command: bool = False
+
+
+class CertificateEndedError(ConfigError):
+    """The node's certificate in a coalition has ended, or the clock is ahead."""
+
+
+def read_home_contents(home: Home) -> HomeContents:
+    """Read a home.
+
+    Raises:
+        ConfigError: something is missing, malformed, or readable by others; the message says what to do.
+    """
+    home.require_private()
+    home, config = Home(home.path), read_config(home.config)
+    if not home.places():
+        raise ConfigError(
+            f"The node in {home.path} is not in a coalition yet. Create one with `comity coalition new`, or"
+            " join one with `comity coalition join FILE`."
+        )
+    joined = memberships(home) if home.has_several else []
+    first = HomeContents(
+        home=home,
+        config=config,
+        file=joined[0].file if joined else read_coalition(home.coalition),
+        node_seed=load_seed(home.key(NODE_KEY)),
+        transport_seed=load_seed(home.key(TRANSPORT_KEY)),
+        tokens=read_tokens(home),
+        notify_secret=read_secret(home.path, config.notify_secret_file),
+        openlineage_token=read_bearer_token(home.path, config.openlineage_token_file),
+        ballot_seeds=tuple(load_seed(path) for path in home.ballot_keys()),
+    )
+    if not home.has_several:
+        return first
+    present = [part.home for part in taken_part_in(home)]
+    own, *further = (
+        replace(first, home=part.home, file=part.file, is_past=part.home not in present) for part in joined
+    )
+    return replace(own, further=tuple(further), unreadable=tuple(unreadable(home).items()))
+
+
+def read_membership(first: HomeContents, home: Home) -> HomeContents:
+    """Read a coalition that a home has joined while its node runs.
+
+    Raises:
+        ConfigError: the coalition file cannot be read.
+    """
+    return replace(
+        first, home=home, file=read_coalition(home.coalition), further=(), is_past=False, may_have_ended=True
+    )
+
+
+def open_core(
+    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: HomeContents
+) -> CoalitionCore:
+    """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
+
+    Raises:
+        ConfigError: as `build_core`. The store is closed again.
+        StoreError: the disk failed, or another process holds the store.
+    """
+    path = house.home.store_at(house.config.store)
+    store = make_store(path)
+    try:
+        # The file may exist and be empty: an earlier process may have ended right after making it.
+        if _is_empty(store) and _has_run_before(house):
+            log.warning("store_made_anew", store=str(path))
+            store.take_for_copy(clock.now())
+        store.committed = metrics.commit_seconds.observe
+        core = build_core(house, store, clock, metrics)
+        if house.home.within and not house.home.has_run.exists():
+            write_file(house.home.has_run, b"")
+        note_reach(core)
+    except Exception:
+        with suppress(StoreError):
+            store.close()
+        raise
+    return core
+
+
+def open_cores(
+    open_one: Callable[[HomeContents], CoalitionCore], house: HomeContents, failed: Mapping[Home, str]
+) -> tuple[list[tuple[HomeContents, CoalitionCore]], dict[Home, str]]:
+    """Open the coalitions of a home. Return those that are open, and for each other one the reason.
+
+    Args:
+        failed: coalitions that stay closed, each with the reason.
+
+    Raises:
+        ConfigError, StoreError: as `open_core`, if no coalition is left in which the node could decide.
+    """
+    houses = [part for part in (house, *house.further) if part.home not in failed]
+    if not house.home.has_several:
+        return [(house, open_one(house))], {}
+    cores: dict[Home, CoalitionCore] = {}
+    errors: dict[Home, Exception] = dict(house.unreadable)
+
+    def attempt(contents: HomeContents) -> None:
+        try:
+            cores[contents.home] = open_one(contents)
+            errors.pop(contents.home, None)
+        except Exception as exc:  # noqa: BLE001  a damaged store can cause any error
+            errors[contents.home] = exc
+
+    for home_contents in houses:
+        attempt(home_contents)
+    if not any(part.home in cores and not part.is_past for part in houses):
+        # If all certificates have ended, the clock may be wrong. Then nothing must be written.
+        home, error = next(
+            iter(errors.items()), (house.home, ConfigError(failed.get(house.home, "it failed earlier")))
+        )
+        kind = StoreError if isinstance(error, StoreError) else ConfigError
+        raise kind(f"Cannot open the coalition {reach_of(home).name}: {problem_in(error)}") from error
+    for home_contents in houses:
+        if isinstance(errors.get(home_contents.home), CertificateEndedError):
+            attempt(replace(home_contents, may_have_ended=True))
+    out = {home: problem_in(error) for home, error in errors.items()} | dict(failed)
+    return [(part, cores[part.home]) for part in houses if part.home in cores], out
+
+
+def problem_in(error: BaseException) -> str:
+    """Say why a coalition is out. The text of a defect may have data, so only its type is named."""
+    return (
+        str(error)
+        if isinstance(error, ComityError)
+        else f"the node encountered an unexpected {type(error).__name__}"
+    )
+
+
+class _HomeCore(WatchedCore):
+    """A core that adds the asset of each own version that it admits to the home's note of its reach."""
+
+    keeper: CoveredAssetsKeeper | None = None
+
+    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+        admission = super()._admission(offered, source)
+        own = (record for record in admission.admitted if record.member == self.identity.member)
+        if self.keeper is not None:
+            with _as_store_error():
+                self.keeper.add(version.body.asset for version in only(Actuation, own))
+        return admission
+
+
+def note_reach(core: CoalitionCore) -> None:
+    """Bring the note of a coalition's reach up to date. Runs in the worker's thread.
+
+    Raises:
+        StoreError: the note cannot be written. The node must not go on with a note that says too little.
+    """
+    if isinstance(core, _HomeCore) and core.keeper is not None:
+        with _as_store_error():
+            core.keeper.follow(core)
+
+
+@contextmanager
+def _as_store_error() -> Generator[None]:
+    try:
+        yield
+    except ConfigError as exc:
+        raise StoreError(str(exc)) from exc
+
+
+def _has_run_before(house: HomeContents) -> bool:
+    """Return whether this organization may have run a node before, here or elsewhere.
+
+    Such a node may have written records that a new store lacks.
+    """
+    own = (
+        cert for cert in house.file.of_kind("node_certificate") if cert.header.member == house.config.member
+    )
+    return house.home.has_run.exists() or len({decode_body(cert, NodeCertificate).key for cert in own}) > 1
+
+
+def build_core(
+    house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None
+) -> CoalitionCore:
+    """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
+
+    Raises:
+        ConfigError: file, store, keys and clock do not match.
+    """
+    config, file = house.config, house.file
+    signer = SigningKey.from_seed(house.node_seed)
+    coalition = file.coalition
+    if coalition is None or not file.epochs:
+        raise ConfigError(f"{house.home.coalition}: the coalition has not been created yet.")
+    epochs = _epochs(file, store.of_kind("epoch", coalition=coalition))
+    certificates = [
+        *file.of_kind("node_certificate"),
+        *store.of_kind("node_certificate", coalition=coalition, member=config.member),
+    ]
+    certificate = certificate_for(certificates, config.node, signer.public, clock.now())
+    if certificate is None and house.is_past:
+        # The node signs nothing that counts there any more, so its keys may have changed since.
+        certificate = next((cert for cert in certificates if cert.header.member == config.member), None)
+    if certificate is None:
+        raise ConfigError(
+            f"There is no certificate for {config.node} that matches the key in {house.home.key(NODE_KEY)}."
+            " Create one with `comity coalition sign FILE`, then install it with `comity coalition join"
+            " FILE`."
+        )
+    if not house.is_past:
+        try:
+            _require_time(clock.now(), certificate, epochs)
+        except CertificateEndedError as exc:
+            if not house.may_have_ended:
+                raise
+            # As in a node that runs while its certificate ends: its records are known, and its votes do not count.
+            _log_ended(house, exc)
+    author = Author(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
+    earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
+    identity = Identity(config.member, config.node, author, config.automation, earlier)
+    own = OwnLog(identity, store, clock)
+    has_stopped = _has_stopped_signing(house, own, signer.key_id)
+    _begin_log(house, own, store, certificates, clock.now(), may_sign=not has_stopped)
+    store.put((*file.of_kind("commit"), *epochs), durable=True)
+    try:
+        core = _HomeCore(
+            metrics or Metrics(),
+            identity,
+            store,
+            clock,
+            ENGINES,
+            epochs,
+            callbacks=_build_callbacks(house.home),
+            catches_up=True,
+        )
+    except VerificationError as exc:
+        raise ConfigError(f"{house.home.coalition} failed verification: {exc}") from exc
+    core.was_set_back, core.renewing = has_stopped, renew_command(house.home)
+    admission = core.admit(record for record in file.records if record.header.kind != "epoch")
+    if admission.rejected:
+        raise ConfigError(f"{house.home.coalition} failed verification: {admission.rejected[0][1]}")
+    chain = core.holdings.epochs.values()
+    if not any(config.member in epoch.members for epoch in chain):
+        raise ConfigError(
+            f"{config.member} is not a member of the coalition as of epoch {core.holdings.epoch.number}."
+        )
+    if config.member not in core.holdings.epoch.members:
+        # The node still shows what it has, and exports bundles.
+        log.warning("member_left", member=config.member, epoch=core.holdings.epoch.number, name=core.name)
+    resume_proposals(core, house.home)
+    lost_since(core)
+    if not house.is_past and not house.is_for_command:
+        core.resume()
+    follow_restores(core.restored, house.home)
+    core.keeper = CoveredAssetsKeeper(house.home)
+    core.home = house.home.path
+    core.set_shares(read_shares(house.home).values())
+    core.partner_shares = read_partner_shares(house.home)
+    return core
+
+
+def _log_ended(house: HomeContents, error: CertificateEndedError) -> None:
+    if not house.is_for_command:
+        log.error("coalition_out", name=house.file.name, detail=str(error))
+
+
+def _build_callbacks(home: Home) -> CoreCallbacks:
+    return CoreCallbacks(
+        read_audit_mode=SignedAuditMode(home),
+        has_left=home.left.exists,
+        handle_key_request=lambda core, request: sealing_keys.for_peer(core, home, request),
+        handle_voucher_request=vouchers.for_carrier,
+        can_roll_back_to=may_roll_back_to,
+    )
+
+
+def _has_stopped_signing(house: HomeContents, own: OwnLog, key: bytes) -> bool:
+    """Return whether the node's key signs nothing more. A new key in the place of such a key counts as a restore."""
+    # The command notes it, too. But it may have been interrupted, or have run before a witness answered.
+    note_set_back(house.home, house.config, key)
+    has_stopped = is_set_back(house.home, house.config, key)
+    if has_stopped and not own.origin and not house.is_past:
+        # The first record of a log would need a signature.
+        refusal = set_back(renew_command(house.home))
+        raise ConfigError(join_sentences(refusal.message, refusal.hint))
+    return has_stopped
+
+
+def _begin_log(
+    house: HomeContents,
+    own: OwnLog,
+    store: Store,
+    certificates: Sequence[SignedRecord],
+    now: int,
+    *,
+    may_sign: bool,
+) -> None:
+    """Begin or check the log of the node's key, unless that key has never had a certificate in the coalition."""
+    ordered = sorted(certificates, key=lambda certificate: (certificate.header.at, certificate.header.number))
+    bodies = (decode_body(record, NodeCertificate) for record in ordered)
+    of_node = [body for body in bodies if body.node == house.config.node]
+    store.node_keys = frozenset(key_id(body.key) for body in of_node)
+    key = SigningKey.from_seed(house.node_seed).public
+    if not (own.origin or may_sign) or not any(body.key == key for body in of_node):
+        return
+    is_lost = house.home.has_run.exists() and _is_empty(store)
+    # Each restore gives the node a new key. The node may have joined with that key, or an earlier log may name it.
+    used = {key_id(of_node[0].key), *(earlier.key for earlier in own.logs)}
+    unused = {node_key.hex() for node_key in store.node_keys - used}
+    noted = max([0, *(int(note.parameters.get("restored", 0)) for note in controls(store, "log_begins"))])
+    # A damaged note names no key.
+    since = [r for r in read_restores(house.home) if r.at > noted and unused and r.key in {"", *unused}]
+    restored = (min(restore.backup for restore in since), since[-1].at) if since else None
+    if restored and not (own.origin or is_lost) and any(restore.set_back for restore in since):
+        # A disk snapshot keeps the identity of the file, and the node may have run on it for a while.
+        store.take_for_copy(now)
+        lost = max(restored[0], of_node[0].not_before) - MARGIN_S
+        store.save(Loss(house.file.coalition or b"", store.incarnation, lost))
+    own.begin(of_node, is_lost=is_lost, restored=restored)
+
+
+def _is_empty(store: Store) -> bool:
+    return not store.ids(bytes(DIGEST_BYTES), b"\xff" * DIGEST_BYTES, 1)
+
+
+def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[SignedRecord, ...]:
+    """Return the epochs of the coalition file, followed by newer epochs from the store."""
+    known = {record.header.number: record for record in stored}
+    for record in file.epochs:
+        held = known.setdefault(record.header.number, record)
+        if held.id != record.id:
+            raise ConfigError(
+                f"The store and the coalition file have different records for epoch {record.header.number}."
+                " One of them belongs to a different coalition or was tampered with."
+            )
+    chain: list[SignedRecord] = []
+    while len(chain) in known:
+        chain.append(known[len(chain)])
+    return tuple(chain)
+
+
+def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
+    """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
+    body = decode_body(certificate, NodeCertificate)
+    if not body.not_before <= now < body.not_after:
+        kind = CertificateEndedError if now >= body.not_after else ConfigError
+        raise kind(
+            f"This node's certificate is valid from {date_of(body.not_before)} to {date_of(body.not_after)},"
+            f" but the system time is {date_of(now)}. Correct the clock, or renew the certificate with"
+            " `comity renew`."
+        )
+    # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
+    started = epoch_of(epochs[0]).started
+    if now < started - ASK_AHEAD_S:
+        raise ConfigError(
+            f"The system time, {date_of(now)}, is earlier than the coalition's creation time,"
+            f" {date_of(started)}. Correct the clock."
+        )

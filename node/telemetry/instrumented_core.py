@@ -1,0 +1,188 @@
+"""Logs and counts a core's decisions, votes, admitted or rejected records, and epochs. It changes nothing.
+
+The machines are pure and have no log. Their inputs and outputs are observed here, in the same thread and between the
+same commits.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import structlog
+
+from comity.attestation.state_machines.record_set import Admission
+from comity.attestation.state_machines.requester import Effect, SendAsk, StandingChanged, StoreOwn
+from comity.attestation.state_machines.voter import AskArrived
+from comity.node.clock import Clock
+from comity.node.core.core import CoalitionCore, CoreCallbacks
+from comity.node.core.identity import Identity
+from comity.node.store.queries import Store
+from comity.node.telemetry.metrics import Metrics
+from comity.protocol.bodies.execution import Permit, Refusal
+from comity.protocol.bodies.outcome import Mode
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.exchange.frames import DeclineFrame, PageFrame, ProblemFrame
+from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
+from comity.protocol.serialization.verified import is_decision
+
+log = structlog.get_logger("comity.node")
+
+_MODES: Final = tuple(
+    (b"\xa4mode" + encode(str(mode)), str(mode)) for mode in sorted(Mode, key=lambda mode: mode.rank)
+)
+MALFORMED: Final = "malformed"
+"""The reason for records that cannot be decoded: such an error has a sentence and no code."""
+
+
+class WatchedCore(CoalitionCore):
+    """A `CoalitionCore` that logs what it does, and counts it in `metrics`."""
+
+    def __init__(
+        self,
+        metrics: Metrics,
+        identity: Identity,
+        store: Store,
+        clock: Clock,
+        engines: Mapping[bytes, Edition],
+        epochs: Iterable[SignedRecord],
+        *,
+        callbacks: CoreCallbacks,
+        catches_up: bool = False,
+    ) -> None:
+        self.metrics = metrics
+        self._refiling = False
+        super().__init__(identity, store, clock, engines, epochs, callbacks=callbacks, catches_up=catches_up)
+
+    def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+        # If an intent is filed again, the requester repeats how it stands. That is not counted again.
+        self._refiling = self.requester.tracked(intent.id) is not None
+        try:
+            super().file(intent, offered, **how)
+        finally:
+            self._refiling = False
+
+    def _do(self, effects: tuple[Effect, ...]) -> None:
+        super()._do(effects)
+        for effect in effects:
+            match effect:
+                case SendAsk(ask, _, members):
+                    self.metrics.asks.inc()
+                    log.debug("asked", ask=ask.id.hex(), members=len(members))
+                case StoreOwn(records):
+                    self._tell_decisions(records)
+                case StandingChanged(intent, standing) if not self._refiling:
+                    self.metrics.settled.add(standing)
+                    if standing not in ("permitted", "refused"):
+                        self._tell_waiting(intent, standing)
+                case _:
+                    pass
+
+    def _tell_decisions(self, records: tuple[SignedRecord, ...]) -> None:
+        for record in records:
+            if record.header.kind not in ("permit", "refusal"):
+                continue
+            held = self.holdings.peek(record.id)
+            if not is_decision(held) or record.header.key != self.identity.author.signer.key_id:
+                continue
+            tracked = self.requester.tracked(held.body.intent)
+            outcome = _outcome(held.body)
+            self.metrics.decisions.add(outcome)
+            took = max(0.0, self.clock.seconds() - tracked.asked_at) if tracked is not None else 0.0
+            self.metrics.decision_seconds.observe(took)
+            log.info(
+                "decided",
+                intent=held.body.intent.hex(),
+                decision=record.id.hex(),
+                outcome=outcome,
+                votes=len(held.body.votes),
+                ms=round(took * 1_000),
+            )
+
+    def _tell_waiting(self, intent: bytes, standing: str) -> None:
+        tracked = self.requester.tracked(intent)
+        if tracked is None:
+            return
+        log.info(
+            "intent_waits",
+            intent=intent.hex(),
+            standing=standing,
+            needs=sorted({need.code for need in tracked.needs}),
+            causes=sorted({cause.code for cause in tracked.causes}),
+            asks=tracked.asks,
+        )
+
+    def judge(self, event: AskArrived) -> SignedRecord | DeclineFrame | ProblemFrame:
+        answer = super().judge(event)
+        match answer:
+            case SignedRecord():
+                mode = mode_of_vote(answer)
+                self.metrics.votes.add(mode)
+                log.debug("voted", ask=event.ask.id.hex(), vote=answer.id.hex(), mode=mode)
+            case DeclineFrame(code=code) | ProblemFrame(code=code):
+                self.metrics.declined.add(code)
+                log.info("ask_declined", peer=event.source, ask=event.ask.id.hex(), code=code)
+        return answer
+
+    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+        admission = super()._admission(offered, source)
+        for record in admission.admitted:
+            self.metrics.admitted.add(record.header.kind)
+            # An epoch of a recognised coalition ends its older vouchers, and is no sign of trouble.
+            if record.is_adverse() and record.header.kind != "recognised_epoch":
+                self.metrics.adverse.add(record.header.kind)
+                log.warning(
+                    "adverse_record",
+                    record=record.id.hex(),
+                    kind=record.header.kind,
+                    member=record.member,
+                    subjects=[subject.hex() for subject in record.header.subject[:4]],
+                )
+        if admission.parked:
+            self.metrics.parked.inc(len(admission.parked))
+        for reason, count in Counter(_reason(error) for _, error in admission.rejected).items():
+            self.metrics.rejected.add(reason, by=count)
+            log.warning("records_rejected", peer=source, reason=reason, count=count)
+        return admission
+
+    def open_page(self, payload: bytes) -> PageFrame:
+        try:
+            page = super().open_page(payload)
+        except DecodeError:
+            self.metrics.pages.add("unreadable")
+            raise
+        self.metrics.pages.add("read")
+        return page
+
+    def _epoch_began(self) -> None:
+        super()._epoch_began()
+        epoch = self.holdings.epoch
+        log.info("epoch_began", epoch=epoch.number, record=epoch.id.hex(), members=len(epoch.members))
+        if self.identity.member not in epoch.members:
+            log.warning("member_left", member=self.identity.member, epoch=epoch.number, name=self.name)
+
+
+def _outcome(body: Permit | Refusal) -> str:
+    """Return the outcome of a decision in one word: `refuse`, or the lowest mode in the claims of a permit.
+
+    It is `execute` if the permit leaves out nothing that it speaks of.
+    """
+    if not isinstance(body, Permit):
+        return "refuse"
+    return str(min((claim.mode for claim in body.claims), key=lambda mode: mode.rank))
+
+
+def mode_of_vote(vote: SignedRecord) -> str:
+    """Return the lowest mode in a vote, found in its bytes. Decoding a vote costs a twentieth of judging it.
+
+    No text in a vote has these bytes: the byte before the word of a mode cannot begin a character.
+    """
+    body = vote.body_bytes or b""
+    return next((word for mark, word in _MODES if mark in body), str(Mode.EXECUTE))
+
+
+def _reason(error: VerificationError | DecodeError) -> str:
+    return error.reason if isinstance(error, VerificationError) else MALFORMED

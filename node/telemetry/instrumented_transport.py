@@ -1,0 +1,160 @@
+"""Counts the traffic between this node and its peers: requests by kind and result, and their bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Final, Protocol
+
+import trio
+
+from comity.gossip.gossip import Gossip
+from comity.gossip.invitees import GuestHandler, Receiver
+from comity.gossip.transport import (
+    Handler,
+    Peer,
+    PeerEvent,
+    PeerFault,
+    PeerName,
+    RequestError,
+    Transport,
+)
+from comity.node.telemetry.metrics import Metrics
+
+UNKNOWN: Final = "unknown"
+FILES: Final = "files"
+"""The kind of all requests on the stream for files."""
+_BEGINNINGS: Final = (
+    (b"\xa3ask", "ask"),
+    # A list of shares continues after a slot, which is a map of up to three fields. A feed continues after a number.
+    *((b"\xa5after" + slot, "ask_shares") for slot in (b"\x81", b"\x82", b"\x83")),
+    (b"\xa5frame\xaaask_shares", "ask_shares"),
+    (b"\xa5after", "feed"),
+    (b"\xa5asset", "head"),
+    (b"\xa5frame\xa5fetch", "fetch"),
+    (b"\xa5frame\xa4feed", "feed"),
+    (b"\xa5frame\xa5offer", "offer"),
+    (b"\xa5frame\xa6cosign", "cosign"),
+)
+"""The bytes after the first byte of a request: its first key, in the order of canonical MessagePack."""
+_UNREADABLE: Final = b"\xa4code\xabframe_wrong"
+
+
+class RunningTransport(Transport, Receiver, Protocol):
+    """A transport that can be run, and that says where it listens."""
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...
+
+    @property
+    def addresses(self) -> tuple[str, ...]: ...
+
+    @property
+    def gossip(self) -> Gossip | None: ...
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> RunningTransport:
+        """The transport of another coalition of the same node, with peers of its own. It works while this one runs."""
+        ...
+
+
+def kind_of(request: bytes) -> str:
+    """Return the kind of a request by its first bytes. Only the machines decode it."""
+    return next((kind for start, kind in _BEGINNINGS if request.startswith(start, 1)), UNKNOWN)
+
+
+def watched_handler(handler: Handler, metrics: Metrics, kind: str = "") -> Handler:
+    """Return a handler that counts the requests that it gets, under `kind` or else by their first bytes."""
+
+    async def handle(peer: PeerName, payload: bytes) -> bytes:
+        result = "failed"
+        metrics.bytes.add("received", by=len(payload))
+        try:
+            answer = await handler(peer, payload)
+            result = "unreadable" if answer.startswith(_UNREADABLE, 1) else "answered"
+            metrics.bytes.add("sent", by=len(answer))
+        finally:
+            metrics.received.add(kind or kind_of(payload), result)
+        return answer
+
+    return handle
+
+
+class WatchedTransport:
+    """A transport that counts the requests to other nodes."""
+
+    def __init__(self, transport: RunningTransport, metrics: Metrics) -> None:
+        self._transport = transport
+        self._metrics = metrics
+        self.known = 0
+        """How many peers are known, connected or not."""
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return self._transport.addresses
+
+    @property
+    def gossip(self) -> Gossip | None:
+        return self._transport.gossip
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> WatchedTransport:
+        return WatchedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        await self._transport.run(task_status=task_status)
+
+    async def request(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        return await self._counted(payload, self._transport.request(peer, payload, timeout_s=timeout_s))
+
+    async def request_files(self, peer: PeerName, payload: bytes, *, timeout_s: float) -> bytes:
+        answering = self._transport.request_files(peer, payload, timeout_s=timeout_s)
+        return await self._counted(payload, answering, FILES)
+
+    def serve_files(self, handler: Handler) -> None:
+        self._transport.serve_files(watched_handler(handler, self._metrics, FILES))
+
+    def unwilling_relays(self) -> Mapping[PeerName, PeerName]:
+        return self._transport.unwilling_relays()
+
+    async def _counted(self, payload: bytes, answering: Awaitable[bytes], kind: str = "") -> bytes:
+        result = "cancelled"
+        try:
+            answer = await answering
+            result = "answered"
+            self._metrics.bytes.add("received", by=len(answer))
+        except RequestError as exc:
+            result = exc.reason.value
+            raise
+        finally:
+            self._metrics.bytes.add("sent", by=len(payload))
+            self._metrics.sent.add(kind or kind_of(payload), result)
+        return answer
+
+    async def receive(
+        self,
+        guest_key: bytes,
+        handler: GuestHandler,
+        via: PeerName | None = None,
+        *,
+        task_status: trio.TaskStatus[bool] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        await self._transport.receive(guest_key, handler, via, task_status=task_status)
+
+    def connected(self) -> frozenset[PeerName]:
+        return self._transport.connected()
+
+    def faults(self) -> Mapping[PeerName, PeerFault]:
+        return self._transport.faults()
+
+    def relayed(self) -> Mapping[PeerName, PeerName]:
+        return self._transport.relayed()
+
+    def dialled(self) -> frozenset[PeerName]:
+        return self._transport.dialled()
+
+    def has_twin(self) -> bool:
+        return self._transport.has_twin()
+
+    def set_peers(self, peers: Sequence[Peer]) -> None:
+        self._transport.set_peers(peers)
+        self.known = len(peers)
+
+    def subscribe(self) -> trio.MemoryReceiveChannel[PeerEvent]:
+        return self._transport.subscribe()

@@ -1,0 +1,34 @@
+"""The question of a pooled query as labelled facts, for a person who judges its answer. Functions of the core."""
+
+from __future__ import annotations
+
+from comity.node.core.core import CoalitionCore
+from comity.node.views import fact_formatting as words
+from comity.protocol.bodies.execution import Intent
+from comity.protocol.pooling.records import ANSWERS, POOLED, Offer, Question, asset_of, offer_named
+from comity.protocol.serialization.verified import VerifiedRecord
+
+
+def question_facts(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> dict[str, list[str]]:
+    """The lines for each label; empty unless the intent makes an answer or pooled figures."""
+    code = intent.body.code
+    core = core.coalitions.holder(code.digest, core)
+    question = core.holdings.get(code.digest, Question)
+    if question is None:
+        return {}
+    body = question.body
+    assets = {
+        asset_of(intent.member, kind, body.table, core.coalition, question.id) for kind in (ANSWERS, POOLED)
+    }
+    if assets.isdisjoint(group.asset for group in intent.body.classes):
+        return {}
+    lines = body.sql.strip().replace("\r\n", "\n").split("\n")
+    return {
+        "Question": [f"{question.member} is querying {words.name(body.table)} at {words.row(body.sites)}."],
+        # A fact with more lines would be cut.
+        "SQL": list(map(words.name, lines if len(lines) <= words.LINES_MAX else [body.sql])),
+        "Minimum group size": [
+            f"An aggregate is sent only if it is based on at least {offer.body.least_group:,} people."
+            for offer in core.holdings.get_all([offer_named(code.revision)], Offer)
+        ],
+    }

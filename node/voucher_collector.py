@@ -1,0 +1,305 @@
+"""The task that collects and renews vouchers for one coalition, in the node's other coalitions that it recognises.
+
+A round for the intents that wait comes at once. A round over all versions that have crossed comes when a record
+arrives that may bear on them, and every few minutes. Spec: docs/spec/recognition.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Literal
+
+import structlog
+import trio
+
+from comity.attestation.state_machines.requester import AskAgain
+from comity.attestation.state_machines.tracked_intent import UNDECIDED
+from comity.attestation.state_machines.voucher_lookup import standing_vouchers
+from comity.attestation.state_machines.voucher_planning import Carrier, CrossingCheck, PendingVoucher
+from comity.node.access_checks.authorization import Cleared, NotCleared, clear
+from comity.node.core.core import CoalitionCore
+from comity.node.core.heads import own_heads
+from comity.node.core.peer_requests import answer_peer
+from comity.node.core.service import PULL_TIMEOUT_S, Service
+from comity.node.core.voucher_state import CARRIED, LACKS_KEPT_MAX, carried_from, crossings_from
+from comity.node.intents.execution.vouchers import voucher_request
+from comity.node.messages.coded_reasons import cause_form
+from comity.node.store.rows import DAY_S
+from comity.protocol.bodies.execution import Actuation, Intent
+from comity.protocol.bodies.outcome import Cause
+from comity.protocol.decision_inputs.vouchers import ToVouch
+from comity.protocol.errors import DecodeError
+from comity.protocol.exchange.frames import AskVoucherFrame, ProblemFrame, decode_answer, encode_frame
+from comity.protocol.limits import ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN
+
+log = structlog.get_logger("comity.node")
+
+LOOK_EVERY_S: Final = 1.0
+"""Seconds between two looks at whether something has changed. A look costs nothing if nothing has."""
+ROUND_EVERY_S: Final = 600.0
+"""The longest time between two rounds over all versions. An owner's agreement can end by time alone."""
+RENEWED_DAYS: Final = 90
+"""Days for which the node renews the vouchers behind a version that is no longer the newest. Results that are made
+from it need them to cross further."""
+AT_ONCE: Final = 64
+"""Versions, and crossings, that are looked at before the worker does something else."""
+
+
+@dataclass(frozen=True, slots=True)
+class _CrossedVersion:
+    """An own version, and its crossings from one coalition."""
+
+    id: bytes
+    at: int
+    slot: tuple[str, str, str]
+    crossings: tuple[ToVouch, ...]
+
+
+@dataclass
+class _VoucherCollector:
+    """Collects vouchers in the coalition `lower`, for the coalition `upper` that recognises it."""
+
+    upper: Service
+    lower: Service
+    _crossed: list[_CrossedVersion] = field(default_factory=list[_CrossedVersion])
+    _crossings: dict[tuple[bytes, str], tuple[ToVouch, ...]] = field(
+        default_factory=dict[tuple[bytes, str], tuple[ToVouch, ...]]
+    )
+    """By intent and asset: the partitions of one step share their crossings."""
+    _place: int = 0
+    _logged: deque[str] = field(default_factory=lambda: deque[str](maxlen=LACKS_KEPT_MAX))
+    _vouchers: int = -1
+    """The number of vouchers that had arrived when `_doubted` was found."""
+    _doubted: frozenset[bytes] = frozenset()
+    _connected: frozenset[str] = frozenset()
+    _seen: object = None
+    _due: float = 0.0
+    _pause: float = 0.0
+    """Seconds until the next try if a voucher could not be collected; otherwise 0."""
+
+    @property
+    def _carrier(self) -> Carrier:
+        return Carrier(self.lower.core.holdings, self.upper.core.holdings, self.upper.core.identity.author)
+
+    async def go_on(self, *, is_called: bool) -> None:
+        """Make the rounds that are due."""
+        if is_called:
+            await self._round([])
+        upper, lower = self.upper.core, self.lower.core
+        if self._vouchers != (count := upper.carried.arrived["voucher"]):
+            self._vouchers, self._doubted = count, await self.upper.call(self._from_before_restore)
+        if self._connected != (connected := self.lower.connected()):
+            self._connected = connected
+            if self._pause:
+                # A member that is back may say that it is starting. It is asked again soon.
+                self._pause = self._due = 0.0
+        seen = (
+            (upper.holdings.epoch.id, upper.carried.arrived["transition"], self._doubted),
+            (lower.holdings.epoch.id, lower.carried.arrived.total()),
+        )
+        if seen != self._seen or trio.current_time() >= self._due:
+            self._seen, self._due = seen, trio.current_time() + ROUND_EVERY_S
+            while await self.upper.call(self._read_crossed):
+                pass
+            crossings: list[ToVouch] = []
+            for at in range(0, len(self._crossed), AT_ONCE):
+                crossings += await self.upper.call(self._still_wanted, self._crossed[at : at + AT_ONCE])
+            await self._round(crossings, self._doubted)
+
+    def _from_before_restore(self) -> frozenset[bytes]:
+        """The own vouchers from before a restore. The node cannot watch over crossings that the backup lacks."""
+        core, restores = self.upper.core, self.upper.core.restored.read()
+        own = standing_vouchers(core.holdings, core.identity.member, core.clock.now()) if restores else ()
+        vouchers = (held.record for held in own if held.recognition.coalition == self.lower.core.coalition)
+        return frozenset(voucher.id for voucher in vouchers if not restores[-1].predates(voucher.record))
+
+    def _read_crossed(self) -> bool:
+        """Read some more of the own versions that have crossings. Returns whether there were any."""
+        core = self.upper.core
+        filed = core.store.filed(CARRIED, self._place, AT_ONCE)
+        for version in core.holdings.get_all((entry.id for entry in filed), Actuation):
+            body, output = version.body, (version.body.intent, version.body.asset)
+            if (
+                output not in self._crossings
+                and (intent := core.holdings.get(body.intent, Intent)) is not None
+            ):
+                groups = (group for group in intent.body.classes if group.asset == body.asset)
+                self._crossings[output] = tuple(crossings_from(core, self.lower.core, intent, groups))
+            if crossings := self._crossings.get(output):
+                slot = body.asset, body.partition, version.header.realm
+                self._crossed.append(_CrossedVersion(version.id, version.header.at, slot, crossings))
+        self._place = filed[-1].place if filed else self._place
+        return bool(filed)
+
+    def _still_wanted(self, versions: Sequence[_CrossedVersion]) -> list[ToVouch]:
+        """The crossings of those versions that are the newest of their slot, or younger than `RENEWED_DAYS`."""
+        core = self.upper.core
+        since = core.clock.now() - RENEWED_DAYS * DAY_S
+        wanted = (
+            m for m in versions if since < m.at or any(h.actuation == m.id for h in own_heads(core, *m.slot))
+        )
+        return [crossing for version in wanted for crossing in version.crossings]
+
+    def _crossings_under_way(self) -> list[ToVouch]:
+        """The crossings of the intents that wait, or may still begin."""
+        core, now = self.upper.core, self.upper.core.clock.now()
+        crossings: list[ToVouch] = []
+        for tracked in core.requester.tracked_intents():
+            permit, intent = tracked.permit, tracked.intent
+            if tracked.standing in UNDECIDED or (permit is not None and now < permit.body.expires):
+                crossings += crossings_from(core, self.lower.core, intent, intent.body.classes)
+        return crossings
+
+    async def _round(self, crossed: Sequence[ToVouch], doubted: frozenset[bytes] = frozenset()) -> None:
+        """Take back the vouchers that no longer hold, and collect those that are due."""
+        upper, core = self.upper, self.upper.core
+        under_way = await upper.call(self._crossings_under_way)
+        crossings = list({id(crossing): crossing for crossing in (*under_way, *crossed)}.values())
+        checks: dict[bytes, CrossingCheck] = {}
+        for at in range(0, len(crossings), AT_ONCE):
+            checks |= await upper.call(self._carrier.look, crossings[at : at + AT_ONCE], core.clock.now())
+        collections = await upper.call(self._plan_round, checks, doubted)
+        held = await self._not_cleared(
+            [crossing for due in collections for crossing in due.request.crossings]
+        )
+        if held:
+            # The other crossings of a statement do not wait for them.
+            cleared = {entry: checks[entry] for entry in checks.keys() - held}
+            collections = await upper.call(self._carrier.plan, cleared, core.clock.now())
+        is_whole = not held
+        for collection in collections:
+            await self._collect(collection)
+            is_whole &= await upper.call(self._publish, collection)
+        if not is_whole:
+            self._pause = min(max(2 * self._pause, ASK_BACKOFF_S_MIN), ASK_BACKOFF_S_MAX)
+            self._due = min(self._due, trio.current_time() + self._pause)
+        elif crossed:
+            self._pause = 0.0
+
+    def _plan_round(
+        self, checks: dict[bytes, CrossingCheck], doubted: frozenset[bytes]
+    ) -> list[PendingVoucher]:
+        """Note objections, publish newer epochs and withdrawals, and return the vouchers that are due."""
+        core, carrier, now = self.upper.core, self._carrier, self.upper.core.clock.now()
+        for entry, check in checks.items():
+            if check.objection is not None:
+                self._note_why_missing([entry], check.objection)
+        if taken_back := carrier.to_take_back(checks, now, doubted):
+            log.warning("vouchers_withdrawn", coalition=self.lower.core.name, vouchers=len(taken_back))
+        if records := [*carrier.newer_epochs(now), *taken_back]:
+            core.publish(records)
+        return carrier.plan(checks, now)
+
+    async def _not_cleared(self, crossings: Sequence[ToVouch]) -> set[bytes]:
+        """The entries of the crossings that this node holds back. Nobody is asked to sign for them in vain."""
+
+        def held_back(some: Sequence[ToVouch]) -> list[bytes]:
+            held = (crossing for crossing in some if self._cleared([crossing]) is None)
+            return [crossing.entry(self.upper.core.coalition) for crossing in held]
+
+        entries: set[bytes] = set()
+        for at in range(0, len(crossings), AT_ONCE):
+            entries.update(await self.upper.call(held_back, crossings[at : at + AT_ONCE]))
+        return entries
+
+    def _cleared(self, crossings: Sequence[ToVouch]) -> Cleared[Literal["voucher"]] | None:
+        """The clearance of some crossings. Without one, the reason is noted."""
+        try:
+            return clear(voucher_request(self.lower.core, crossings))
+        except NotCleared as refusal:
+            entries = [crossing.entry(self.upper.core.coalition) for crossing in crossings]
+            self._note_why_missing(entries, Cause("voucher_held", parameters={"cause": refusal.code}))
+            return None
+
+    async def _collect(self, collection: PendingVoucher) -> None:
+        """Ask all members, until a quorum has signed or all have answered."""
+        lower, own = self.lower, self.lower.core.identity.member
+
+        async def ask(member: str) -> None:
+            request: AskVoucherFrame | None = collection.request
+            while request is not None:
+                payload = encode_frame(request)
+                if member == own:
+                    answer = await lower.call(answer_peer, lower.core, payload, admitted=True)
+                else:
+                    answer = await lower.answer_of(member, payload)
+                request = await lower.call(_take_answer, collection, member, answer) if answer else None
+            if collection.is_complete:
+                nursery.cancel_scope.cancel()
+
+        members = collection.epoch.members.keys() & {own, *lower.connected()}
+        if len(members) < collection.epoch.quorum:
+            # Each word is a record. Nobody has to sign in vain, again and again.
+            collection.declined = dict.fromkeys(members, "")
+            return
+        with trio.move_on_after(3 * PULL_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for member in sorted(members):
+                    nursery.start_soon(lower.unharmed, member, partial(ask, member))
+
+    def _publish(self, collection: PendingVoucher) -> bool:
+        """Publish the voucher of a collection if it is complete, and still cleared. Returns whether it was."""
+        if not collection.is_complete:
+            self._note_why_missing(collection.request.statement.entries, collection.lack())
+            return False
+        cleared = self._cleared(collection.request.crossings)
+        if cleared is not None:
+            self._sign(cleared, collection)
+        return cleared is not None
+
+    def _sign(self, cleared: Cleared[Literal["voucher"]], collection: PendingVoucher) -> None:
+        self._note_why_missing(collection.request.statement.entries, None)
+        self.upper.core.publish(self._carrier.voucher(collection, cleared.request.core.clock.now()))
+
+    def _note_why_missing(self, entries: Sequence[bytes], cause: Cause | None) -> None:
+        """Keep the reason why some crossings have no voucher, and log it if it is new."""
+        for entry in entries:
+            self.upper.core.carried.lacks(entry, cause)
+        if cause is not None and (reason := cause_form(cause).in_words()) not in self._logged:
+            self._logged.append(reason)
+            log.warning("voucher_not_collected", coalition=self.lower.core.name, reason=reason)
+
+
+def _take_answer(collection: PendingVoucher, member: str, answer: object) -> AskVoucherFrame | None:
+    try:
+        frame = decode_answer(answer if isinstance(answer, bytes) else b"")
+    except DecodeError:
+        frame = ProblemFrame("frame_wrong")
+    return collection.take(member, frame)
+
+
+async def carry(service: Service) -> None:
+    """Carry vouchers into the coalition of a service, until cancelled."""
+    core, collectors = service.core, dict[CoalitionCore, _VoucherCollector]()
+    called, changed, looked_at = service.vouchers_wanted(), None, 0.0
+    while True:
+        is_called, called = called.is_set(), service.vouchers_wanted()
+        is_due = trio.current_time() >= looked_at + ASK_BACKOFF_S_MIN
+        if is_called or changed is None or changed.is_set() or is_due:
+            changed, looked_at = service.governance_changed(), trio.current_time()
+            lower = await service.call(carried_from, core) if service.beside else []
+            collectors = {
+                below: collectors.get(below) or _VoucherCollector(service, service.of(below))
+                for below in lower
+            }
+        waiting = await service.call(_waiting_intents, core) if is_called else []
+        if not core.is_set_back:
+            for collector in collectors.values():
+                await service.unharmed("this node", partial(collector.go_on, is_called=is_called))
+        for intent in waiting:
+            await service.call(_ask_first_time, core, intent)
+        with trio.move_on_after(LOOK_EVERY_S):
+            await called.wait()
+
+
+def _waiting_intents(core: CoalitionCore) -> list[bytes]:
+    """The intents whose first ask waits for vouchers."""
+    return [filed.intent.id for filed in core.requester.under_way() if filed.collects and not filed.asks]
+
+
+def _ask_first_time(core: CoalitionCore, intent: bytes) -> None:
+    if (tracked := core.requester.peek(intent)) is not None and not tracked.asks:
+        core.request(AskAgain(intent))

@@ -1,0 +1,252 @@
+"""Checks Host, Origin, cookie and size of each request to the web page, and sets the cookie and security headers.
+
+This is an ASGI layer before the application. A page of another origin can make the browser send requests to this
+server: under that page's own origin, or under a host name that it has resolved to this machine. The headers Host and
+Origin and the fetch metadata reveal such requests. They are answered with a problem before the application sees them.
+
+A browser reaches the page at a loopback address, or through a proxy at the one address of the settings. The proxy
+has to pass on the header Host. No header that a proxy adds is read.
+
+Programs that are not browsers only reach the login and the page's own files. Everything else needs a session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+import structlog
+import trio
+
+from comity.node.api.access import App, Message, Receive, Replay, Scope, Send, answer, read_body
+from comity.node.api.metrics_routes import is_loopback_host
+from comity.node.client.problems import Problem
+from comity.node.node_dir.oidc_client import RETURN_PATH
+from comity.node.web_ui.sessions import Session, Sessions
+
+BODY_BYTES_MAX: Final = 65_536
+"""Bytes of one request body. An approval in base64 has about a thousand."""
+BODY_TIMEOUT_S: Final = 10.0
+"""Seconds for the whole body, over the loopback."""
+REQUESTS_MAX: Final = 96
+"""Open requests at one time: the event streams, and the other requests of all tabs."""
+STRANGERS_MAX: Final = 16
+"""Requests without a session whose bodies are read at one time. Any program on this machine reaches the port. A
+browser sends its login at once."""
+COOKIE: Final = "comity_page"
+HOST_PREFIX: Final = "__Host-"
+"""Browsers keep a cookie with this prefix only if it came over TLS, and send it to no other host."""
+COOKIES_MAX: Final = 8
+"""Cookies with the page's name that are checked. Another program on this machine may have set some of them."""
+KEY_HEADER: Final = b"x-comity-page-key"
+LOGIN: Final = "/api/login"
+
+_CONTENT_SECURITY_POLICY: Final = (
+    b"default-src 'none'",
+    b"script-src 'self'",
+    b"style-src 'self'",
+    b"img-src 'self'",
+    b"connect-src 'self'",
+    b"base-uri 'none'",
+    b"form-action 'none'",
+    b"frame-ancestors 'none'",
+    b"require-trusted-types-for 'script'",
+)
+SECURITY_HEADERS: Final = (
+    (
+        b"content-security-policy",
+        b"; ".join(_CONTENT_SECURITY_POLICY),
+    ),
+    (b"referrer-policy", b"no-referrer"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"x-frame-options", b"DENY"),
+    (b"cross-origin-opener-policy", b"same-origin"),
+    (b"cross-origin-resource-policy", b"same-origin"),
+    (b"permissions-policy", b"camera=(), geolocation=(), microphone=(), payment=(), usb=()"),
+    (b"cache-control", b"no-store"),
+)
+"""Headers of each answer. They forbid content of other hosts, inline scripts and styles, frames, and caching."""
+
+_body: Final = partial(read_body, bytes_max=BODY_BYTES_MAX, within_s=BODY_TIMEOUT_S)
+
+log = structlog.get_logger("comity.node.page")
+
+
+@dataclass(frozen=True, slots=True)
+class PageOrigin:
+    """An address at which a browser may open the page: its origin, and the name of the session's cookie there."""
+
+    url: str
+    cookie: str
+
+    def keep(self, session: Session, seconds: float) -> str:
+        """Return the header by which a browser keeps the cookie of a session for some time."""
+        return self._header(session.cookie, round(seconds))
+
+    def drop(self) -> str:
+        """Return the header by which a browser forgets the cookie."""
+        return self._header("", 0)
+
+    def _header(self, value: str, seconds: int) -> str:
+        secure = "; Secure" if self.url.startswith("https:") else ""
+        return f"{self.cookie}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={seconds}{secure}"
+
+
+class PageAccess:
+    """Passes a request with its session to the page's application, or answers it with a problem.
+
+    Args:
+        port: the port of the page. It is in the cookie's name, because cookies belong to a host and not to a port.
+        count: is called for every request, with the role `page` and the status.
+        public: the origin at which a proxy offers the page; empty if there is none.
+    """
+
+    def __init__(
+        self, app: App, sessions: Sessions, port: int, count: Callable[[str, int], None], public: str = ""
+    ) -> None:
+        self._app = app
+        self._sessions = sessions
+        self._cookie = f"{COOKIE}_{port}"
+        self._public = public
+        self._count = count
+        self._open = 0
+        self._stranger_reads: dict[trio.CancelScope, None] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        if scope["type"] != "http":
+            return
+        status = 0
+        role = ""
+
+        async def guarded(message: Message) -> None:
+            nonlocal status
+            if message["type"] == "http.response.start":
+                status = message["status"]
+                message = {**message, "headers": [*message.get("headers", ()), *SECURITY_HEADERS]}
+            await send(message)
+
+        self._open += 1
+        try:
+            origin = self._origin(scope)
+            session = self._session(scope, origin) if origin is not None else None
+            role = session.role if session is not None else ""
+            problem = self._problem(scope, origin, session)
+            if problem is not None:
+                await answer(guarded, *problem)
+            else:
+                scope.setdefault("state", {}).update(session=session, origin=origin)
+                await self._admit(session, scope, receive, guarded)
+        finally:
+            self._open -= 1
+            self._count("page", status)
+            # Paths hold ids and names of assets. Cookies, codes and bodies are never logged. Successful GET requests
+            # are logged at level debug, because the page repeats them whenever something changes.
+            tell = log.debug if scope["method"] == "GET" and status < HTTPStatus.BAD_REQUEST else log.info
+            tell("page_request", method=scope["method"], path=scope["path"], role=role, status=status)
+
+    def _origin(self, scope: Scope) -> PageOrigin | None:
+        """Return the page's address at the host that a request names. None if the page is not served there."""
+        host = _header(scope, b"host").lower()
+        if self._public and self._public == f"https://{host}":
+            return PageOrigin(self._public, f"{HOST_PREFIX}{self._cookie}")
+        return PageOrigin(f"http://{host}", self._cookie) if is_loopback_host(host) else None
+
+    def _problem(
+        self, scope: Scope, origin: PageOrigin | None, session: Session | None
+    ) -> tuple[int, Problem] | None:
+        """Return the status and the problem of a request that is not let through; else None."""
+        path = scope["path"]
+        if origin is None:
+            hint = (
+                "If the node is behind a proxy, set `address` under [page] in node.toml and restart the node."
+            )
+            return 403, Problem("host_wrong", "The web UI is not served at this hostname.", hint)
+        if not _from_own_origin(scope, origin.url):
+            if self._public and self._public == _header(scope, b"origin"):
+                message = "The proxy is not forwarding the Host header."
+                hint = (
+                    "In nginx, add `proxy_set_header Host $http_host;`. In Apache, add `ProxyPreserveHost"
+                    " On`."
+                )
+                return 403, Problem("host_wrong", message, hint)
+            return 403, Problem("origin_wrong", "This request did not come from the node's web UI.")
+        if self._open > REQUESTS_MAX:
+            return 503, Problem(
+                "busy", f"The node is already handling {REQUESTS_MAX} requests. Try again shortly."
+            )
+        if path.startswith("/api/") and not f"{path}/".startswith(f"{LOGIN}/") and session is None:
+            hint = "Run `comity page` to get a new link."
+            return 401, Problem("session_ended", "You are not signed in, or your session has expired.", hint)
+        return None
+
+    async def _admit(self, session: Session | None, scope: Scope, receive: Receive, send: Send) -> None:
+        body = await (_body(receive) if session is not None else self._body_of_stranger(receive))
+        if body is None:
+            message = (
+                f"The request body must be at most {BODY_BYTES_MAX} bytes and must arrive within"
+                f" {BODY_TIMEOUT_S:g} s."
+            )
+            await answer(send, 413, Problem("body_too_large", message))
+            return
+        await self._app(scope, Replay(body, receive), send)
+
+    async def _body_of_stranger(self, receive: Receive) -> bytes | None:
+        """Read the body of a request without a session. If too many are being read, the oldest one is cancelled."""
+        if len(self._stranger_reads) >= STRANGERS_MAX:
+            oldest = next(iter(self._stranger_reads))
+            del self._stranger_reads[oldest]
+            oldest.cancel()
+        with trio.CancelScope() as scope:
+            self._stranger_reads[scope] = None
+            try:
+                return await _body(receive)
+            finally:
+                self._stranger_reads.pop(scope, None)
+        return None
+
+    def _session(self, scope: Scope, origin: PageOrigin) -> Session | None:
+        key = _header(scope, KEY_HEADER)
+        held = _cookies(_header(scope, b"cookie"), origin.cookie) if key else []
+        return next((match for value in held if (match := self._sessions.find(value, key)) is not None), None)
+
+
+def _header(scope: Scope, wanted: bytes) -> str:
+    values = [value for name, value in scope["headers"] if name == wanted]
+    # If a header is there twice, neither value is used.
+    return values[0].decode("latin-1") if len(values) == 1 else ""
+
+
+def _cookies(header: str, wanted: str) -> list[str]:
+    """Return the values of the cookies with this name, at most `COOKIES_MAX`.
+
+    A browser sends the cookies of every program on this machine, whatever they hold. `http.cookies` stops reading at
+    the first value that it does not accept, such as JSON.
+    """
+    pairs = (cookie.strip().partition("=") for cookie in header.split(";"))
+    return [value for name, _, value in pairs if name == wanted][:COOKIES_MAX]
+
+
+def _from_own_origin(scope: Scope, own: str) -> bool:
+    """Return whether a request comes from the page itself, or from somebody who typed the address.
+
+    Browsers name the origin of every request that may change something. They say of every request whether it is of the
+    same origin. Another port of this machine is another origin, but the same site.
+    """
+    if (scope["method"], scope["path"]) == ("GET", RETURN_PATH):
+        # The provider sends the browser here. The answer is the page's own file, which holds no secret.
+        return True
+    origin = _header(scope, b"origin")
+    if origin and origin != own:
+        return False
+    if scope["method"] not in ("GET", "HEAD") and not origin:
+        return False
+    site = _header(scope, b"sec-fetch-site")
+    if site in ("", "same-origin", "none"):
+        return True
+    # A link on another site may open the page. The page shows nothing without its session.
+    return _header(scope, b"sec-fetch-mode") == "navigate" and not scope["path"].startswith("/api/")

@@ -1,0 +1,105 @@
+"""The lineage of a version as the page draws it: the data sets that it was made from. Functions of the core.
+
+An asset may have hundreds of versions in a lineage, such as one for each day. They are shown together.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from comity.node.core.core import CoalitionCore
+from comity.node.views.lineage import ANCESTORS_MAX, lineage
+from comity.protocol.serialization.name_escaping import column_as_written
+
+if TYPE_CHECKING:
+    from comity.node.client.version_responses import MadeVersion
+
+Json: TypeAlias = Any
+
+ASSETS_MAX: Final = 500
+"""Data sets in one answer, the nearest. Somebody looks through a list, and a drawing has fewer."""
+NAMED_MAX: Final = 20
+"""Columns in one list, and conditions of one data set. The others are counted."""
+
+
+def ancestors(core: CoalitionCore, target: bytes) -> Json:
+    """Return the data sets behind a version, its own first, each with the data sets that it was made from.
+
+    Raises:
+        Refused: `not_found`.
+    """
+    chain = lineage(core, target)
+    versions: dict[str, list[MadeVersion]] = {}
+    for version in chain["actuations"]:
+        versions.setdefault(version["asset"], []).append(version)
+    asset_of = {version["actuation"]: version["asset"] for version in chain["actuations"]}
+    assets = [
+        _data_set(group) | {"inputs": _inputs(asset, group, asset_of)}
+        for asset, group in list(versions.items())[:ASSETS_MAX]
+    ]
+    return {
+        "asset": chain["asset"],
+        "partition": chain["partition"],
+        "assets": assets,
+        "assets_more": len(versions) - len(assets),
+        "unknown": len(chain["missing"]),
+        "older": len(chain["actuations"]) == ANCESTORS_MAX and not chain["complete"],
+    }
+
+
+def _data_set(group: list[MadeVersion]) -> Json:
+    """Return one data set, with what was decided on its versions and what became of them."""
+    nearest = group[0]
+    terms = (term for version in group for term in version.get("obligations", ()))
+    conditions = list(dict.fromkeys(term["message"] or term["code"] for term in terms))
+    return {
+        "asset": nearest["asset"],
+        "member": nearest["member"],
+        "actuation": nearest["actuation"],
+        "versions": len(group),
+        "generation": nearest["generation"],
+        "partition": nearest["partition"],
+        "partitions": len({version["partition"] for version in group}),
+        "modes": dict(Counter(version.get("mode", "unknown") for version in group)),
+        "left_out": _left_out(group),
+        "conditions": conditions[:NAMED_MAX],
+        "conditions_count": len(conditions),
+        "wrong": sum(version["state"] != "promoted" or bool(version["against"]) for version in group),
+        "marked": sum(bool(version.get("marks")) for version in group),
+    }
+
+
+def _evidence(version: MadeVersion) -> Iterator[tuple[str, str]]:
+    """Yield the columns that a version's permit does not allow, each after what the record shows about it."""
+    withheld, lacking = version.get("columns_withheld", ()), version.get("columns_not_allowed", ())
+    if "columns_unnamed" in version:
+        yield from (("withheld", column) for column in withheld)
+        yield from (("lacking", column) for column in lacking)
+        return
+    evidence = "absent" if version.get("enforcement") == "checked" else "lacking"
+    is_unseen = not version["columns"] and version.get("enforcement") != "applied"
+    yield from (("unseen" if is_unseen else evidence, column) for column in (*withheld, *lacking))
+
+
+def _left_out(group: list[MadeVersion]) -> list[Json]:
+    """Return the columns that permits do not allow, by their evidence and by whether it holds for all versions."""
+    counts = Counter(pair for version in group for pair in dict.fromkeys(_evidence(version)))
+    columns: dict[tuple[str, bool], list[str]] = {}
+    for (evidence, column), count in counts.items():
+        columns.setdefault((evidence, count == len(group)), []).append(column_as_written(column))
+    return [
+        {"evidence": evidence, "in_all": in_all, "columns": names[:NAMED_MAX], "count": len(names)}
+        for (evidence, in_all), names in columns.items()
+    ]
+
+
+def _inputs(asset: str, group: list[MadeVersion], asset_of: Mapping[str, str]) -> list[str]:
+    """Return the other data sets that these versions were made from, each once."""
+    inputs: list[str] = []
+    for version in group:
+        inputs += version["inputs"]
+        inputs += (source for crossing in version.get("crossings", ()) for source in crossing["actuations"])
+    named = dict.fromkeys(asset_of.get(source, asset) for source in inputs)
+    return [name for name in named if name != asset]

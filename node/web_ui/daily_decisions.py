@@ -1,0 +1,111 @@
+"""How the decisions of each day ended, for the page's chart: allowed, allowed in part, or refused.
+
+The store counts permits by day, but does not know whether they allow everything. So each permit is read once after the
+start of the node. These are functions of the core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+from comity.node.core.core import CoalitionCore
+from comity.node.store.rows import DAY_S
+from comity.node.views.intents_and_decisions import outcome_of
+from comity.protocol.bodies.execution import Intent, Permit
+from comity.protocol.errors import DecodeError
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.envelope import SignedRecord
+
+Json: TypeAlias = Any
+
+DAYS: Final = 90
+"""Days in the chart."""
+READ_MAX: Final = 5_000
+"""The number of permits after which a request begins no other day. The next request goes on with the older days."""
+READ_AT_ONCE: Final = 200
+"""The number of permits to read before other work gets its turn."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Day:
+    """The permits of a day, how many of them allow only a part, and the id of the newest."""
+
+    permits: int = 0
+    parts: int = 0
+    newest: bytes = b""
+
+
+class DecisionDays:
+    """The decisions of the last days, by their outcome."""
+
+    def __init__(self) -> None:
+        self._days: dict[int, _Day] = {}
+
+    def read(self, core: CoalitionCore) -> Iterator[None]:
+        """Read the permits that were not read yet, a few at each step."""
+        permits = {day: count for (day, kind), count in _decision_counts(core).items() if kind == "permit"}
+        left = READ_MAX
+        for day in sorted(permits, reverse=True):
+            before = self._days.get(day, _Day())
+            if permits[day] == before.permits:
+                continue
+            if left <= 0:
+                return
+            read = parts = 0
+            newest = b""
+            for permit in _permits_of(core, day):
+                # Other permits may have arrived since, also older ones. Then the whole day is read again.
+                if permit.id == before.newest and read + before.permits == permits[day]:
+                    parts += before.parts
+                    break
+                newest = newest or permit.id
+                read += 1
+                parts += _allows_part(core, permit)
+                if read % READ_AT_ONCE == 0:
+                    yield
+            self._days[day] = _Day(permits[day], parts, newest)
+            left -= read
+
+    def shown(self, core: CoalitionCore) -> Json:
+        """Return a row for each day, and the first day whose permits were read; 0 if all were."""
+        counted, last = _decision_counts(core), core.clock.now() // DAY_S
+        days = range(last - DAYS + 1, last + 1)
+        unread = [day for day in days if counted.get((day, "permit"), 0) and day not in self._days]
+        rows = [
+            {
+                "at": day * DAY_S,
+                "permits": counted.get((day, "permit"), 0),
+                "parts": self._days.get(day, _Day()).parts,
+                "refusals": counted.get((day, "refusal"), 0),
+            }
+            for day in days
+        ]
+        return {"days": rows, "parts_since": (max(unread) + 1) * DAY_S if unread else 0}
+
+
+def _decision_counts(core: CoalitionCore) -> Mapping[tuple[int, str], int]:
+    today = core.clock.now() // DAY_S
+    return core.store.decisions_by_day((today - DAYS + 1) * DAY_S, (today + 1) * DAY_S)
+
+
+def _permits_of(core: CoalitionCore, day: int) -> Iterator[SignedRecord]:
+    """The permits of a day, the newest first."""
+    before = ((day + 1) * DAY_S, b"")
+    while permits := core.store.of_kind("permit", before=before, limit=READ_AT_ONCE):
+        for permit in permits:
+            if permit.header.at < day * DAY_S:
+                return
+            yield permit
+        before = (permits[-1].header.at, permits[-1].id)
+
+
+def _allows_part(core: CoalitionCore, permit: SignedRecord) -> bool:
+    try:
+        body = decode_body(permit, Permit)
+        asked = [decode_body(record, Intent) for record in core.store.get([body.intent])]
+    except DecodeError:
+        # A body was erased.
+        return False
+    return outcome_of(body, *asked) == "restrict"

@@ -1,0 +1,131 @@
+"""Logs people in to the web page by OpenID Connect, with code flow and PKCE, and rechecks their open sessions.
+
+The provider is that of the organization.
+The node stores nothing for a login that has only begun, so strangers can fill no table. The browser keeps a ticket in
+its tab. State, nonce and code verifier derive from that ticket and a secret of this process.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+import structlog
+import trio
+
+from comity.node.client.problems import Refused
+from comity.node.node_dir.oidc_client import RETURN_PATH, NotAllowedError, Person, Provider, ProviderError
+from comity.node.web_ui.sessions import SECRET_BYTES, Session, Sessions
+from comity.protocol.errors import ComityError
+
+T = TypeVar("T")
+
+TICKET_S: Final = 900
+"""Seconds that a person may spend at the provider, with a password and a second factor."""
+THREADS_MAX: Final = 16
+"""Logins that wait for the provider at one time, and as many rechecks. Further logins are refused, and browsers retry.
+So strangers take neither the requests nor the rechecks of people who have a session."""
+RETRIES: Final = 5
+"""Attempts of a recheck, in the second half of `recheck_s`. A short failure of the provider ends no session."""
+
+log = structlog.get_logger("comity.node.page")
+
+
+class Logins:
+    """Opens sessions for people whom the provider confirms. The rechecks run in the nursery."""
+
+    def __init__(self, provider: Provider, sessions: Sessions, nursery: trio.Nursery) -> None:
+        self._provider = provider
+        self._sessions = sessions
+        self._nursery = nursery
+        self._secret = secrets.token_bytes(SECRET_BYTES)
+        self._for_logins = trio.CapacityLimiter(THREADS_MAX)
+        self._for_rechecks = trio.CapacityLimiter(THREADS_MAX)
+        self._rechecked: dict[Session, trio.CancelScope] = {}
+
+    async def begin(self, origin: str, *, silent: bool) -> dict[str, str]:
+        """Return a ticket, and the URL at the provider. With `silent`, the provider shows the person nothing."""
+        ticket = f"{int(trio.current_time()) + TICKET_S}.{secrets.token_urlsafe(SECRET_BYTES)}"
+        state, nonce, verifier = self._state_nonce_verifier(origin, ticket)
+        asked = {"redirect_uri": origin + RETURN_PATH, "state": state, "nonce": nonce}
+        asked["code_challenge"] = _base64url(hashlib.sha256(verifier.encode()).digest())
+        asked |= {"code_challenge_method": "S256"} | ({"prompt": "none"} if silent else {})
+        return {"ticket": ticket, "url": await self._ask(partial(self._provider.login_url, asked))}
+
+    async def finish(self, origin: str, ticket: str, state: str, code: str) -> Session:
+        """Open a session for a browser that is back from the provider. Raises: Refused: `login_wrong`, `busy`."""
+        wanted, nonce, verifier = self._state_nonce_verifier(origin, ticket)
+        config, asked_at = self._provider.config, trio.current_time()
+        if (
+            not hmac.compare_digest(state.encode(), wanted.encode())
+            or int(ticket.split(".", maxsplit=1)[0]) < asked_at
+        ):
+            raise Refused(
+                "login_wrong",
+                "This sign-in attempt has expired or was not started from this web UI.",
+                403,
+                "Sign in again.",
+            )
+        person = await self._ask(partial(self._provider.log_in, code, verifier, origin + RETURN_PATH, nonce))
+        session = self._sessions.admit(person.subject, asked_at + config.login_recheck_s)
+        how = "refresh token" if person.refresh_token else "browser"
+        log.info(
+            "page_login", issuer=config.login_issuer, subject=person.subject, name=person.name, recheck=how
+        )
+        for ended in [other for other in self._rechecked if not self._sessions.left(other)]:
+            self._rechecked.pop(ended).cancel()
+        if person.refresh_token:
+            self._rechecked[session] = trio.CancelScope()
+            self._nursery.start_soon(self._recheck, session, person, self._rechecked[session])
+        return session
+
+    def _state_nonce_verifier(self, origin: str, ticket: str) -> list[str]:
+        messages = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
+        return [_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
+
+    async def _ask(self, work: Callable[[], T]) -> T:
+        """Ask the provider for somebody without a session. Details of a failure go only to the log."""
+        if not self._for_logins.available_tokens:
+            raise Refused("busy", "Too many sign-ins are in progress.", 503, "Try again.")
+        try:
+            return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._for_logins)
+        except ComityError as exc:
+            log.warning("page_login_failed", detail=str(exc))
+            why = (
+                str(exc)
+                if isinstance(exc, NotAllowedError)
+                else "The identity provider did not confirm the sign-in."
+            )
+            raise Refused(
+                "login_wrong", why, 403, "The node's operator can find the reason in the node's log."
+            ) from exc
+
+    async def _recheck(self, session: Session, person: Person, scope: trio.CancelScope) -> None:
+        """Extend a session while the provider confirms its person. Without that, the session ends by itself."""
+        half_s = self._provider.config.login_recheck_s / 2
+        with scope:
+            await trio.sleep(self._sessions.left(session) / 2)
+            while self._sessions.left(session):
+                asked_at = trio.current_time()
+                try:
+                    await trio.to_thread.run_sync(
+                        self._provider.confirm, person, abandon_on_cancel=True, limiter=self._for_rechecks
+                    )
+                except ComityError as exc:
+                    log.warning("page_recheck_failed", subject=person.subject, detail=str(exc))
+                    is_refused = isinstance(exc, ProviderError) and exc.error == "invalid_grant"
+                    if is_refused or isinstance(exc, NotAllowedError):
+                        self._sessions.leave(session)
+                    await trio.sleep(half_s / RETRIES)
+                else:
+                    self._sessions.confirm(session, asked_at + 2 * half_s)
+                    await trio.sleep_until(asked_at + half_s)
+
+
+def _base64url(digest: bytes) -> str:
+    return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()

@@ -1,0 +1,43 @@
+"""The page's routes for a result that waits for approval: its facts, and a preview of its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from comity.node.agents.result_rows import SETUP, look
+from comity.node.agents.runners import Runners
+from comity.node.api.context import id_of, json_answer
+from comity.node.api.operations import Operations
+from comity.node.client.problems import Refused
+from comity.node.client.result_preview_schemas import LookForm
+from comity.node.core.service import Service
+from comity.node.views.result_facts import result_for_key
+
+
+def result_routes(
+    service: Service, runners: Runners, require_here: Callable[[str], Awaitable[None]]
+) -> Operations:
+    router = Operations(prefix="/api")
+
+    @router.get("/results/{version}")
+    async def result(version: str, request: Request, key: str = "") -> Response:
+        await require_here(id_of(version).hex())
+        facts = await service.call(result_for_key, service.core, version, key)
+        role = request.scope["state"]["session"].role
+        can_show = any((runners.has_data, facts["is_answer"], facts["is_shared"]))
+        return json_answer(facts | {"role": role, "setup": "" if can_show else SETUP})
+
+    @router.post("/looks")
+    async def looks(form: LookForm, request: Request) -> Response:
+        if request.scope["state"]["session"].role != "operator":
+            raise Refused(
+                "role_forbidden",
+                "A read-only session cannot preview rows, because each preview creates a signed record.",
+                403,
+            )
+        return json_answer(await look(service, runners, form))
+
+    return router

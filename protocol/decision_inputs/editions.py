@@ -1,0 +1,222 @@
+"""Lists the editions of the rules of judging, with the sizes and features that each allows, and picks an epoch's.
+
+An epoch names the engines that it accepts, and each engine judges by one edition. All members have to read every
+record, so a record may be as large as the oldest accepted edition allows. The forms and limits.py have the bounds of
+the newest edition.
+
+Spec: docs/spec/judgement.md section 4.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from comity.protocol.bodies.execution import (
+    Actuation,
+    Ask,
+    Intent,
+    ItemClass,
+    Permit,
+    Start,
+    Transition,
+    Vote,
+)
+from comity.protocol.bodies.governance import Policy
+from comity.protocol.decision_inputs.vouchers import RecognisedEpoch, Voucher
+from comity.protocol.limits import (
+    CLASSES_MAX,
+    COLUMN_CHARS_MAX,
+    COLUMNS_MAX,
+    CROSSINGS_MAX,
+    INPUTS_MAX,
+    LEASE_S,
+    NAME_BYTES_MAX,
+    RANGES_MAX,
+    RELIED_MAX,
+    SIGNING_S_MAX,
+    VOTE_BYTES_MAX,
+)
+from comity.protocol.pooling.records import Offer, Question
+from comity.protocol.serialization.encoding import Form
+
+
+class Edition(enum.IntEnum):
+    """An edition of the rules by which engines judge."""
+
+    FIRST = 1
+    """Release 1: small intents. Their asks name every record that is needed to check an input."""
+    SECOND = 2
+    """Intents as large as real projects. Asks rely on the lineage of all inputs without naming it."""
+    THIRD = 3
+    """Rules follow the data: into the tables that are made from it, and into other coalitions."""
+    FOURTH = 4
+    """Evidence of devices is read as their makers mean it: longer chains, the host's data, and unknown firmware.
+
+    Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
+    Authors and reviewers of code follow from signed records. A coalition can recognise another."""
+    FIFTH = 5
+    """A version that is sealed, or whose copy waits for its own approval, has a salted digest.
+
+    A copy of a column under another name gets the classes and the replacements of that column.
+    Rules can group rows by several columns, and mask with any text. A policy can describe tables for pooled queries."""
+    SIXTH = 6
+    """An export has only the columns that its entry lists, and its lines hold for the classes that these inherit.
+
+    The terms of a table can name edges at which questions compare a measure."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bounds:
+    """How much the records of an edition may hold.
+
+    Attributes:
+        classes: assets that one intent makes, counted once for each set of columns.
+        columns: columns of one table.
+        column_chars: code points in the name of a column.
+        inputs: versions that one asset is made from.
+        ranges: ranges of columns that one decision names.
+        late_s: seconds after an epoch was drafted in which members may continue under the previous epoch, because
+            some members have not signed the new one yet. Votes refuse inputs that were permitted later.
+    """
+
+    classes: int
+    columns: int
+    column_chars: int
+    inputs: int
+    ranges: int
+    vote_bytes: int
+    late_s: int
+
+
+_WIDE: Final = Bounds(
+    CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
+)
+BOUNDS: Final = {
+    Edition.FIRST: Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
+    Edition.SECOND: _WIDE,
+    Edition.THIRD: _WIDE,
+    Edition.FOURTH: _WIDE,
+    Edition.FIFTH: _WIDE,
+    Edition.SIXTH: _WIDE,
+}
+CHANGES: Final = {
+    Edition.FIFTH: (
+        (
+            "New versions that are sealed or covered by each_version get a salted digest, so the digest"
+            " cannot be used to confirm a guess about their content. Steps running an older version of"
+            " Comity cannot write or read them."
+        ),
+        (
+            "A column that contains values copied from a classified input column inherits that column's"
+            " classes and is withheld or masked in the same way. Before this upgrade, steps only warn about"
+            " such copies. To keep a copied column, list it as plain."
+        ),
+    ),
+}
+"""The changes that a coalition notices when it upgrades to an edition, and keeps its policies."""
+
+
+@dataclass(frozen=True, slots=True)
+class Excess:
+    """A value beyond the bounds of an edition: a field of `Bounds` or of a form, the count, and the most allowed."""
+
+    what: str
+    count: int
+    most: int
+
+
+def engine_for(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> tuple[bytes, Edition]:
+    """The engine to judge with, and its edition: the oldest known engine among those that an epoch accepts.
+
+    All members therefore judge alike while some of them are already upgraded. If no accepted engine is known, the
+    newest known engine judges, and its votes do not count.
+    """
+    known = [engine for engine in accepted if engine in engines]
+    chosen = min(known, key=engines.__getitem__) if known else max(engines, key=engines.__getitem__)
+    return chosen, engines[chosen]
+
+
+def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
+    """The first value in a body that is beyond an edition's bounds, or None.
+
+    Members that only know this edition cannot read a record beyond it, and refuse everything that comes with it.
+
+    Args:
+        size: the number of bytes of the body, if the body is already encoded.
+    """
+    return next((value for value in _sizes(body, edition, size) if value.count > value.most), None)
+
+
+def _sizes(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
+    bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
+    match body:
+        case Intent():
+            yield Excess("classes", len(body.classes), bounds.classes)
+            parents = len(body.classes) * second
+            sources = sum(group.source is not None for group in body.classes)
+            yield Excess("source", sources, CLASSES_MAX if edition >= Edition.FOURTH else 0)
+            has_copies = any(note.copy_of for group in body.classes for note in group.column_notes)
+            yield Excess("copy_of", has_copies, edition >= Edition.FIFTH)
+            yield Excess("closed", any(group.listed for group in body.classes), edition >= Edition.SIXTH)
+            for group in body.classes:
+                yield from _class_sizes(group, parents, bounds, third)
+        case Ask():
+            yield Excess("lineage", body.lineage, second)
+        case Vote():
+            yield Excess("classes", len(body.judgements), bounds.classes)
+            extents = (judged.outcome.extent for judged in body.judgements)
+            yield from (Excess("ranges", len(extent.columns), bounds.ranges) for extent in extents)
+            yield Excess("vote_bytes", size, bounds.vote_bytes)
+        case Permit():
+            yield Excess("classes", 1 + max(claim.index for claim in body.claims), bounds.classes)
+            yield from (Excess("ranges", len(claim.extent.columns), bounds.ranges) for claim in body.claims)
+        case Start():
+            yield Excess("last", bool(body.last), second)
+        case Actuation():
+            yield from _column_sizes(body.content.columns, bounds)
+            yield Excess("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
+            yield Excess("bound_by", body.content.bound_by is not None, second)
+        case Transition():
+            yield Excess("to", body.type == "cross" or body.to is not None, third)
+        case Policy():
+            yield from _policy_sizes(body, edition)
+        case Voucher() | RecognisedEpoch():
+            yield Excess("recognises", 1, edition >= Edition.FOURTH)
+        case Offer() | Question():
+            yield Excess("tables", 1, edition >= Edition.FIFTH)
+        case _:
+            return
+
+
+def _policy_sizes(body: Policy, edition: Edition) -> Iterator[Excess]:
+    tables = [[column.name for column in rule.columns] for rule in body.assets]
+    for names in (*tables, *(purpose.columns for purpose in body.purposes)):
+        yield from _column_sizes(names, BOUNDS[edition])
+    named = max((len(rule.column_classes) for rule in body.assets), default=0)
+    yield Excess("column_classes", named, COLUMNS_MAX if edition >= Edition.FOURTH else 0)
+    yield Excess("each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH)
+    yield Excess("sealed", bool(body.sealed), edition >= Edition.FOURTH)
+    yield Excess("recognises", bool(body.recognises), edition >= Edition.FOURTH)
+    yield Excess("tables", bool(body.tables), edition >= Edition.FIFTH)
+    has_cutoffs = any(column.cutoffs for terms in body.tables for column in terms.columns)
+    yield Excess("cutoffs", has_cutoffs, edition >= Edition.SIXTH)
+    yield Excess("keep", any(rule.export for rule in body.assets), edition >= Edition.SIXTH)
+    yield Excess("closed", bool(body.closed), edition >= Edition.SIXTH)
+    yield Excess("classes_of_all", bool(body.column_classes), edition >= Edition.SIXTH)
+
+
+def _class_sizes(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:
+    yield from _column_sizes(group.columns, bounds)
+    yield Excess("parents", len(group.parents), parents)
+    yield Excess("column_notes", len(group.column_notes), COLUMNS_MAX * third)
+    yield Excess("crossings", len(group.crossings), CROSSINGS_MAX * third)
+    widest = max((len(item.inputs) for item in group.items), default=0)
+    yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
+
+
+def _column_sizes(names: Sequence[str], bounds: Bounds) -> Iterator[Excess]:
+    yield Excess("columns", len(names), bounds.columns)
+    yield Excess("column_chars", max(map(len, names), default=0), bounds.column_chars)

@@ -1,0 +1,45 @@
+"""Reads the launch tickets of intents and runs, and detects a second run under a ticket that names no run.
+
+Spec: docs/spec/credentials.md section 6.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from comity.protocol.bodies.execution import Intent, LaunchTicket
+from comity.protocol.serialization.encoding import values_in
+from comity.protocol.serialization.envelope import SignedRecord, decode_record
+from comity.protocol.serialization.verified import AnyRecord
+
+TicketOfMember: TypeAlias = tuple[str, bytes]
+"""The member whose intents are under a ticket, and the ticket's id."""
+
+
+def ticket_named(record: AnyRecord) -> bytes | None:
+    """The id of the launch ticket that an intent names. None if it names no ticket, and for records of other kinds."""
+    if not isinstance(record.body, Intent) or len(record.header.subject) != 1:
+        return None
+    return record.header.subject[0]
+
+
+def is_second_run(one: AnyRecord, other: AnyRecord, ticket: AnyRecord) -> bool:
+    """Whether two intents of one member are under one ticket that names no run, for different runs."""
+    return (
+        isinstance(ticket.body, LaunchTicket)
+        and isinstance(one.body, Intent)
+        and isinstance(other.body, Intent)
+        and not ticket.body.run
+        and one.member == other.member
+        and ticket_named(one) == ticket_named(other) == ticket.id
+        and one.body.run.run != other.body.run.run
+    )
+
+
+def tickets_in(data: bytes) -> list[SignedRecord]:
+    """The records in the ticket of a run: one for each coalition that may decide on it, one after the other.
+
+    Raises:
+        DecodeError: the bytes are not records.
+    """
+    return [decode_record(part) for part in values_in(data)]

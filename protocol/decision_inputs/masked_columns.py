@@ -1,0 +1,188 @@
+"""Tracks masked columns through a table's lineage, and words the error for pseudonyms of keys that never join.
+
+`node/intents/execution/masking_lineage.py` reads them from records.
+
+Spec: docs/spec/execution.md section 12.2.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import combinations, permutations
+from typing import Final
+
+from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, SHARED
+
+KEYS_DIFFER: Final = "pseudonyms_differ"
+OLDER_ROWS: Final = "; older-rows=possible"
+"""Ends the media type of a version that may have rows of earlier runs. They have not met the lists of its inputs."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Replaced:
+    """A column whose values were masked, either in this table or in an upstream table."""
+
+    code: str
+    asset: str
+    """The asset in which the real values were replaced. `writer`, `purpose` and `realm` are those of its version."""
+    column: str
+    """The name in lower case. It is empty if the table has no such column, so that the values may be in any or none."""
+    writer: str = ""
+    purpose: str = ""
+    realm: str = ""
+    kind: str = ""
+    """The key of a pseudonym: `own` or `shared`."""
+    keys: tuple[str, ...] = ()
+    """The id of its key. A record with two keys does not say which is which, and then both are here."""
+    over: tuple[str, ...] = ()
+    """The ids of the keys before, if these are pseudonyms of pseudonyms."""
+    lists: tuple[str, ...] = ()
+    """The lists that were applied to the real values, as `list_term` names them."""
+    via: str = ""
+    """The input of the step that has the column."""
+    stays: bool = False
+    """Whether the step's own obligation of this kind is met by these pseudonyms."""
+    cure: str = ""
+    """How the table gets the pseudonyms that the step would make. It is empty if the table has them."""
+    is_own: bool = False
+    is_stale: bool = False
+    """Whether only the key has changed: writer, purpose and realm are those of the step."""
+
+    def joins(self, other: Replaced) -> bool:
+        """Whether equal values have got equal pseudonyms in both."""
+        mine, others = set(self.keys), set(other.keys)
+        if (self.kind, self.over) != (other.kind, other.over):
+            return False
+        if self.kind == SHARED and self.writer != other.writer:
+            return not mine.isdisjoint(others)
+        return mine <= others or others <= mine
+
+    def remade(self) -> str:
+        """The assets to make again."""
+        return self.asset if self.via in ("", self.asset) else f"{self.asset} and then {self.via}"
+
+
+@dataclass(frozen=True, slots=True)
+class Earlier:
+    """The masking applied to one output's inputs. Each `lists` contains only the lists that the step also reads."""
+
+    replaced: list[Replaced] = field(default_factory=list[Replaced])
+    met: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """For an extract: the conditions that its table has met, and that cannot be applied again. Each is a `list_term` or
+    a code, with its columns in lower case or `class=NAME`."""
+    by_agent: str = ""
+    """For an extract: an asset whose values an agent has chosen, and that its table is or is made from."""
+
+
+def list_term(code: str, name: object) -> str:
+    return f"{code} {name}"
+
+
+def without_lists(replacements: Iterable[Replaced]) -> list[Replaced]:
+    """Replacements as they hold for a table with older rows: nobody knows which lists those have met."""
+    return [replace(replacement, lists=()) for replacement in replacements]
+
+
+def lists_met(tables: Sequence[tuple[Collection[str], Collection[tuple[str, str]]]]) -> set[str]:
+    """The lists that hold for all that is made from some extracts: each extract with the column has met the list.
+
+    Args:
+        tables: the columns of each extract in lower case, and its lists, each with its column.
+    """
+    return {
+        term
+        for _, applied in tables
+        for term, column in applied
+        if all(column not in columns or (term, column) in others for columns, others in tables)
+    }
+
+
+def _pseudonyms_by_input(replacements: Iterable[Replaced]) -> list[list[Replaced]]:
+    inputs = defaultdict[str, list[Replaced]](list)
+    for replacement in replacements:
+        if replacement.code == PSEUDONYM:
+            inputs[replacement.via].append(replacement)
+    return list(inputs.values())
+
+
+def pseudonyms_in(replacements: Iterable[Replaced], column: str) -> list[Replaced]:
+    """The pseudonyms that a column may have: those of its name in each input, or else all of that input."""
+    pseudonyms: list[Replaced] = []
+    for of_input in _pseudonyms_by_input(replacements):
+        pseudonyms += [entry for entry in of_input if entry.column == column.casefold()] or of_input
+    return pseudonyms
+
+
+def after(replacements: Collection[Replaced], new: Replaced) -> set[Replaced]:
+    """The replacements in a table after one more. A mask ends pseudonyms, and another key is stacked on theirs."""
+    before = {old for old in replacements if old.code == PSEUDONYM and old.column == new.column}
+    if new.code != PSEUDONYM or not before:
+        return {*replacements, new} - before
+    if all(replace(old, over=()).joins(new) for old in pseudonyms_in(replacements, new.column)):
+        # Pseudonyms of this key stay as they are.
+        return {*replacements, *(replace(new, over=old.over) for old in before)}
+    again = (
+        replace(
+            old, kind=new.kind, keys=new.keys, over=tuple(sorted({*old.keys, *old.over})), stays=new.stays
+        )
+        for old in before
+    )
+    return {*(set(replacements) - before), *again}
+
+
+def _unjoined(replacements: Collection[Replaced]) -> Iterator[tuple[Replaced, Replaced, bool]]:
+    """Pairs of pseudonyms that do not join, and whether they were meant to."""
+    inputs = _pseudonyms_by_input(sorted(set(without_lists(replacements))))
+    for of_input in inputs:
+        # The partitions of one table.
+        pairs = (pair for pair in combinations(of_input, 2) if pair[0].column == pair[1].column)
+        yield from ((a, b, True) for a, b in pairs if a.writer == b.writer and not a.joins(b) and a.column)
+    for of_input, others in permutations(inputs, 2):
+        for one in of_input:
+            alike = [other for other in others if one.column and other.column == one.column]
+            alike = alike or [other for other in others if other.kind == one.kind]
+            if not any(map(one.joins, alike or others)):
+                for other in alike or others:
+                    yield one, other, bool(alike) and _should_join(one, other)
+
+
+def _should_join(one: Replaced, other: Replaced) -> bool:
+    """Whether two columns should have one key. Two owners may each have their own, and their tables can be pooled."""
+    is_shared = one.kind == other.kind == SHARED and one.purpose == other.purpose
+    return bool(one.column and other.column) and (one.writer == other.writer or is_shared)
+
+
+def keys_compared(replacements: Collection[Replaced], *, is_step: bool = False) -> tuple[str, str]:
+    """Why some tables must not be read together, and else a warning. Both are empty if their pseudonyms join.
+
+    Args:
+        is_step: a step may have to read tables of two purposes, or with an own and a shared key, without joining them.
+    """
+    warning = ""
+    for one, other, is_meant in _unjoined(replacements):
+        names = " and ".join(dict.fromkeys((one.via, other.via)))
+        if is_meant and not (is_step and (one.kind, one.purpose) != (other.kind, other.purpose)):
+            where = names if one.via != other.via else f"the rows of {names}"
+            return (
+                f"{where} contain pseudonyms generated with different keys, so they cannot be joined. To fix"
+                f" this, {cure(one, other)}"
+            ), ""
+        warning = warning or (
+            f"{names} may contain pseudonyms generated with different keys, which would never match in"
+            f" a join. To join them, {cure(one, other)}"
+        )
+    return "", warning
+
+
+def cure(one: Replaced, other: Replaced) -> str:
+    """Say how two columns get pseudonyms of one key."""
+    if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
+        assets = " and ".join(side.remade() for side in (one, other) if side.kind != SHARED)
+        return f"use `key=shared` in the rules, then rematerialize {assets}"
+    cures = dict.fromkeys(side.cure for side in (one, other) if side.cure)
+    return (
+        "; ".join(cures)
+        or f"use the same `key=` in both rules, then rematerialize {one.remade()} or {other.remade()}"
+    )

@@ -1,0 +1,238 @@
+"""Parses, combines and words the obligations that mask values, or that leave out rows by a list or a flag.
+
+Voters, lint and the bridge read them in the same way. `steps/enforcement/masking.py` meets them.
+
+Spec: docs/spec/policy.md section 6.6.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from comity.protocol.bodies.outcome import Obligation, Parameter
+from comity.protocol.decision_inputs.column_classes import ClassedColumns, exempt_among, names_without
+from comity.protocol.errors import DecodeError
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.serialization.name_escaping import column_as_written, column_in_term
+
+FIXED, PSEUDONYM, COARSER = "fixed", "pseudonym", "coarser"
+REPLACEMENTS: Final = (FIXED, PSEUDONYM, COARSER)
+"""From the strictest on."""
+WITHOUT_LISTED, ONLY_LISTED, WITHOUT_FLAGGED = "without_listed", "only_listed", "without_flagged"
+LISTS: Final = (WITHOUT_LISTED, ONLY_LISTED)
+CONDITIONS: Final = (*LISTS, WITHOUT_FLAGGED)
+VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *CONDITIONS)
+OWN, SHARED = "own", "shared"
+PERIOD: Final = "within_days"
+"""The parameter of a list: the days after which a change that excludes somebody puts earlier versions out of date."""
+PERIOD_DAYS_MAX: Final = 3_650
+"""The longest period. A larger number is more likely meant in seconds."""
+EXAMPLES: Final = {
+    FIXED: "fixed(columns=notes), optionally with value=redacted or text=not_x0020_shown",
+    PSEUDONYM: "pseudonym(columns=patient_id|case_id), optionally with key=shared",
+    COARSER: "coarser(columns=birthday, to=year), or with to=month, first=2, or step=100 instead",
+    WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals), optionally with within_days=30",
+    ONLY_LISTED: "only_listed(column=patient_id, list=consents), optionally with within_days=30",
+    WITHOUT_FLAGGED: "without_flagged(class=opt_out)",
+}
+_NAMING: Final = ("column", "columns", "class")
+CLASS_KEYS: Final = "_keys"
+"""The parameter in which a node tells its step the keys of a class's columns, in hex, and after a blank
+the asset. No rule or record can have it."""
+Parameters = Mapping[str, Parameter]
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One obligation, for one column.
+
+    Attributes:
+        column: as a table names it.
+        how, amount: the other parameter, such as `first` and 2, `key` and `own`, or `list` and an asset.
+    """
+
+    code: str
+    column: str
+    how: str = ""
+    amount: Parameter = ""
+
+
+def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
+    """The parameter of an obligation that does not name columns.
+
+    Raises:
+        DecodeError: the parameters are not those of this obligation.
+    """
+    naming = [parameters[name] for name in _NAMING if name in parameters]
+    others = [(name, value) for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)]
+    if period_of(code, parameters) is not None:
+        others = [pair for pair in others if pair[0] != PERIOD]
+    if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
+        match code, others:
+            case "pseudonym", []:
+                return "key", OWN
+            case (("fixed" | "without_flagged"), []):
+                return "", ""
+            case (
+                ("fixed", [("value", _)])
+                | ("pseudonym", [("key", "own" | "shared")])
+                | ("coarser", [("to", "year" | "month")])
+                | (("without_listed" | "only_listed"), [("list", str())])
+            ):
+                return others[0]
+            case "fixed", [("text", text)]:
+                return "value", _text_as_written(str(text))
+            case "coarser", [(("first" | "step"), int(amount))] if amount >= 1:
+                return others[0]
+            case _:
+                pass
+    raise DecodeError(f"invalid parameters for {code}; use {EXAMPLES[code]}")
+
+
+def text_in_term(text: str) -> str:
+    """A mask as `text=` holds it: escaped like a column, and a character beyond U+FFFF as its two surrogates."""
+    return "".join(
+        character
+        if character.isascii()
+        else f"_x{character.encode('utf-16-be').hex(' ', 2).upper()}_".replace(" ", "__x")
+        for character in column_in_term(text)
+    )
+
+
+def _text_as_written(escaped: str) -> str:
+    text = column_as_written(escaped)
+    if "\0" in text:
+        raise DecodeError(
+            "in a mask, the `text` of `fixed` must not contain _x0000_ (an escaped NUL), because databases"
+            " cannot store NUL characters"
+        )
+    try:
+        return text.encode("utf-16-be", "surrogatepass").decode("utf-16-be")
+    except UnicodeDecodeError:
+        raise DecodeError(
+            "in a mask, the `text` of `fixed` contains an incomplete surrogate pair, so it is not valid"
+            " Unicode"
+        ) from None
+
+
+def period_of(code: str, parameters: Parameters) -> int | None:
+    """The period of an obligation with a list, in days; None if it names no valid one."""
+    days = parameters.get(PERIOD)
+    return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
+
+
+def with_class_keys(obligation: Obligation, classed: Iterable[ClassedColumns], asset: str) -> Obligation:
+    """An obligation for a class with `CLASS_KEYS`, if the state of its claim has the key of each such column."""
+    entries = [entry for entry in classed if entry.column_class == obligation.parameters.get("class")]
+    if obligation.code not in VALUE_OBLIGATIONS or not entries:
+        return obligation
+    if any(entry.every or entry.listing for entry in entries):
+        return obligation
+    keys = b"".join(sorted({key for entry in entries for key in entry.key_set()}))
+    return Obligation(obligation.code, {**obligation.parameters, CLASS_KEYS: f"{keys.hex()} {asset}"})
+
+
+def columns_of(parameters: Parameters, names: Collection[str] = ()) -> list[str]:
+    """The columns that an obligation names, as a table names them. A class stands for those of `names` that have it."""
+    if CLASS_KEYS in parameters:
+        digits, _, asset = str(parameters[CLASS_KEYS]).partition(" ")
+        keys = bytes.fromhex(digits)
+        others = set(names_without(names, keys, exempt_among(names, keys, asset)))
+        return [name for name in names if name not in others]
+    if "column" in parameters:
+        return [str(parameters["column"])]
+    named = str(parameters.get("columns", ""))
+    return [column_as_written(column) for column in named.split("|") if column]
+
+
+def for_columns(parameters: Parameters, columns: Iterable[str]) -> Iterator[dict[str, Parameter]]:
+    """The parameters of as few obligations as possible that name these columns in place of a class."""
+    others = {name: value for name, value in parameters.items() if name not in (*_NAMING, CLASS_KEYS)}
+    lists = [""]
+    for name in (column_in_term(column).replace("|", "_x007C_") for column in columns):
+        if len(name) > NAME_BYTES_MAX:
+            # No step can meet an obligation that still names its class.
+            yield dict(parameters)
+        elif len(lists[-1]) + len(name) < NAME_BYTES_MAX:
+            lists[-1] += f"|{name}"
+        else:
+            lists.append(f"|{name}")
+    yield from ({**others, "columns": names[1:]} for names in lists if names)
+
+
+def changes_of(terms: Iterable[tuple[str, Parameters]], names: Collection[str] = ()) -> list[Change]:
+    """The conditions among some obligations, and then one replacement for each column. Letter case does not count.
+
+    Args:
+        names: the columns among which a class is looked up.
+
+    Raises:
+        DecodeError: one has other parameters or a class without keys, or two replacements exclude each other.
+    """
+    conditions: dict[Change, None] = {}
+    replacements: dict[str, list[Change]] = {}
+    for code, parameters in (term for term in terms if term[0] in VALUE_OBLIGATIONS):
+        how, amount = manner_of(code, parameters)
+        if "class" in parameters and CLASS_KEYS not in parameters:
+            raise DecodeError(
+                f"{code} applies to the class {parameters['class']}, but the columns with that class are"
+                " unknown. List the asset's columns in the policy or the asset definition, and assign this"
+                " class to at least one. If the coalition uses a protocol edition older than the third,"
+                " also run `comity coalition upgrade`"
+            )
+        for change in (Change(code, column, how, amount) for column in columns_of(parameters, names)):
+            if code in CONDITIONS:
+                conditions[change] = None
+            else:
+                replacements.setdefault(change.column.casefold(), []).append(change)
+    return [*conditions, *map(_strictest, replacements.values())]
+
+
+def _strictest(changes: list[Change]) -> Change:
+    """The one replacement that meets all rules for a column: `fixed` before `pseudonym` before `coarser`.
+
+    Different fixed values empty the column. Coarser values take the year, the shortest prefix, or the least common
+    multiple of the steps. Different keys, or different ways to coarsen, raise `DecodeError`.
+    """
+    code = min((change.code for change in changes), key=REPLACEMENTS.index)
+    first, *others = (change for change in changes if change.code == code)
+    if all((change.how, change.amount) == (first.how, first.amount) for change in others):
+        return first
+    if code == FIXED:
+        return Change(FIXED, first.column)
+    if code == PSEUDONYM or any(change.how != first.how for change in others):
+        raise DecodeError(f"two rules require incompatible {code} settings for the column {first.column!r}")
+    if first.how == "to":
+        return replace(first, amount="year")
+    numbers = [int(change.amount) for change in (first, *others)]
+    return replace(first, amount=min(numbers) if first.how == "first" else math.lcm(*numbers))
+
+
+def in_words(code: str, parameters: Parameters) -> str:
+    """An obligation as a sentence; empty if it has other parameters."""
+    try:
+        how, amount = manner_of(code, parameters)
+    except DecodeError:
+        return ""
+    named = ", ".join(columns_of(parameters)) or f"columns with the class {parameters['class']}"
+    days = period_of(code, parameters)
+    plural = "" if days == 1 else "s"
+    period = "" if days is None else f", with withdrawals taking effect within {days} day{plural}"
+    key = ", using the shared key" if amount == SHARED else ""
+    return {
+        FIXED: f"replace {named} with {amount}" if how else f"clear all values in {named}",
+        PSEUDONYM: f"replace {named} with a purpose-specific pseudonym{key}",
+        COARSER: {
+            "to": f"generalize {named} to the {amount}",
+            "first": f"truncate {named} to {amount} character{'' if amount == 1 else 's'}",
+            "step": f"round {named} down to a multiple of {amount}",
+        }.get(how, ""),
+        WITHOUT_LISTED: (
+            f"drop rows where the value in {named} is missing or appears in the list {amount}{period}"
+        ),
+        ONLY_LISTED: f"drop rows where the value in {named} does not appear in the list {amount}{period}",
+        WITHOUT_FLAGGED: f"drop rows that are flagged in {named}",
+    }[code]

@@ -1,0 +1,136 @@
+"""Defines vouchers, which a recognised coalition's quorum signs for data that cross from it into a coalition above.
+
+A member of both coalitions, the carrier, collects the signatures below and publishes them above. The records of the
+recognised coalition travel as bytes inside of the carrier's records, so each store holds records of one coalition.
+
+Spec: docs/spec/recognition.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.limits import EPOCHS_MAX, MEMBERS_MAX, ONWARD_MAX, VOUCHED_MAX
+from comity.protocol.serialization.encoding import Form, encode
+from comity.protocol.serialization.identifiers import (
+    AssetId,
+    AssetPattern,
+    Code,
+    Digest,
+    MemberId,
+    Salt,
+    ShortText,
+    Timestamp,
+    sha256,
+)
+
+VOUCHED: Final = "vouched"
+"""The claim of the observation by which a member signs a statement."""
+VOUCHER: Final = "voucher"
+"""The need of a rule that reads `input_vouched`."""
+
+_Small: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32_768)]
+"""An observation, a node certificate or a commit as it travels, with keys of the largest suite foreseen."""
+_STAND_IN: Final = re.compile(r"(?:[a-z0-9-]+\.)?([0-9a-f]{16})\.invalid")
+
+
+class Destination(Form, frozen=True, order=True):
+    """Outputs of another coalition that data may flow into. An empty purpose stands for every purpose."""
+
+    to: Digest
+    asset: AssetPattern
+    purpose: ShortText = ""
+
+
+class ToVouch(Form, frozen=True):
+    """A crossing as the recognised coalition sees it: its versions, their state, and the output above."""
+
+    versions: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHED_MAX)]
+    state: GovernanceState
+    asset: AssetId
+    purpose: Code
+
+    def entry(self, to: bytes) -> bytes:
+        return entry_of(origin_of(to, self.versions), self.state, self.asset, self.purpose)
+
+
+class VoucherStatement(Form, frozen=True):
+    """The statement that a quorum of `coalition` signs under its `epoch`, for `carrier` in the coalition `to`.
+
+    It says of the versions behind each entry: they are sound lineage with the state of the entry. Their owners agree to
+    the crossing, and to each further crossing in `onward`.
+    """
+
+    coalition: Digest
+    epoch: Digest
+    to: Digest
+    carrier: MemberId
+    entries: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=VOUCHED_MAX)]
+    not_after: Timestamp
+    onward: Annotated[tuple[Destination, ...], msgspec.Meta(max_length=ONWARD_MAX)] = ()
+
+    def digest(self) -> bytes:
+        """The subject of the members' observations."""
+        return sha256(encode({"domain": "comity voucher v1", "statement": self}))
+
+
+class Word(Form, frozen=True):
+    """One member's signature of a statement: an observation of its node, and the certificate of that node."""
+
+    observation: _Small
+    certificate: _Small
+
+
+class Voucher(Form, frozen=True):
+    """A statement with the words of a quorum.
+
+    `epochs` are the records of kind `recognised_epoch` that bring the chain from the genesis to the statement's epoch.
+    """
+
+    salt: Salt
+    statement: VoucherStatement
+    words: Annotated[tuple[Word, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
+    epochs: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=EPOCHS_MAX)]
+    critical: tuple[ShortText, ...] = ()
+
+    @property
+    def not_after(self) -> int:
+        return self.statement.not_after
+
+
+class RecognisedEpoch(Form, frozen=True):
+    """An epoch of another coalition, and the commits that chose it. The header's subject is the epoch before it."""
+
+    salt: Salt
+    epoch: Annotated[bytes, msgspec.Meta(max_length=524_288)]
+    commits: Annotated[tuple[_Small, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    critical: tuple[ShortText, ...] = ()
+
+
+def origin_of(to: bytes, versions: Iterable[bytes]) -> bytes:
+    """The name of some versions in a coalition above. Only those who know the ids of their records can test it."""
+    return sha256(encode({"domain": "comity origin v1", "to": to, "versions": sorted(versions)}))
+
+
+def entry_of(origin: bytes, state: GovernanceState, asset: str, purpose: str) -> bytes:
+    """The digest by which a statement names one crossing into one output."""
+    fields = {"asset": asset, "origin": origin, "purpose": purpose, "state": state}
+    return sha256(encode({**fields, "domain": "comity entry v1"}))
+
+
+def stand_in(coalition: bytes, name: str) -> str:
+    """The one owner that stands above for the owners in a recognised coalition, such as `north.9c41….invalid`."""
+    label = "-".join(re.findall("[a-z0-9]+", name.encode().lower().decode()))[:32].rstrip("-")
+    domain = f"{coalition.hex()[:16]}.invalid"
+    return f"{label}.{domain}" if label else domain
+
+
+def stands_for(owner: str, coalition: bytes | None = None) -> bool:
+    """Whether an owner is the stand-in of a coalition, or of any."""
+    match = _STAND_IN.fullmatch(owner)
+    return match is not None and (coalition is None or coalition.hex().startswith(match[1]))

@@ -1,0 +1,201 @@
+"""Checks that an answer is consistent, and fits its terms. Sites can lie. No message quotes an answer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import date
+from decimal import Decimal
+from fractions import Fraction
+from typing import Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.pooling.aggregates import (
+    ANSWER_BYTES_MAX,
+    Answer,
+    Bins,
+    Cell,
+    Count,
+    Figure,
+    Plan,
+    Row,
+    Sum,
+    Withheld,
+)
+from comity.protocol.pooling.terms import Column, ColumnType, Terms
+
+GroupValues: TypeAlias = tuple[str | None, ...]
+
+_FORMS: Final = {
+    "text": re.compile("(?s).*"),
+    "integer": re.compile("0|-?[1-9][0-9]{0,18}"),
+    "decimal": re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,9})?"),
+    "float": re.compile(r"-?([0-9]{1,30}(\.[0-9]{1,30})?(e[-+]?[0-9]{1,3})?|inf|nan)"),
+    "date": re.compile("[0-9]{4}-[0-9]{2}-[0-9]{2}"),
+    "boolean": re.compile("true|false"),
+}
+_DECIMAL_DIGITS: Final = 18
+
+
+def _require(holds: object, problem: str) -> None:
+    if not holds:
+        raise DecodeError(problem)
+
+
+def group_values(plan: Plan, row: Row) -> GroupValues:
+    """The group of a row, in the one spelling by which the rows of all sites are matched."""
+    pairs = zip(row.group, plan.groups, strict=True)
+    return tuple(None if text is None else _spelled(text, group.type) for text, group in pairs)
+
+
+def _spelled(text: str, column_type: ColumnType) -> str:
+    _require(_FORMS[column_type].fullmatch(text), "a group value has the wrong type")
+    match column_type:
+        case "integer":
+            _require(-(2**63) <= int(text) < 2**63, "a group value does not fit in a 64-bit integer")
+        case "decimal" if not Decimal(text):
+            return text.removeprefix("-")
+        case "float":
+            return repr(float(text) + 0.0)
+        case "date":
+            try:
+                date.fromisoformat(text)
+            except ValueError as exc:
+                raise DecodeError("in the site's response, a group value is not a valid date") from exc
+        case _:
+            pass
+    return text
+
+
+def bare_keys(terms: Terms, plan: Plan) -> list[Column | None]:
+    """For each group its key, unless it has bins."""
+    by_sql = {'"' + column.name.replace('"', '""') + '"': column for column in terms.columns}
+    return [by_sql.get(group.sql) for group in plan.groups]
+
+
+def require_consistent(answer: Answer) -> None:
+    """Raises: DecodeError: parts of the answer contradict each other."""
+    plan, figures = answer.plan, set(answer.plan.figures)
+    _require(
+        0 < len(figures) == len(plan.figures), "the query plan has no aggregates or has a duplicate aggregate"
+    )
+    sums = {Figure("sum", figure.column) for figure in figures if figure.kind == "squares"}
+    _require(sums <= figures, "the query plan has a sum of squares without the corresponding sum")
+    for row in answer.rows:
+        _require(
+            (len(row.group), len(row.cells)) == (len(plan.groups), len(figures)),
+            "a row does not match the query plan",
+        )
+        cells = dict(zip(plan.figures, row.cells, strict=True))
+        for figure in cells:
+            _require_cell(figure, cells)
+    _require(
+        len({group_values(plan, row) for row in answer.rows}) == len(answer.rows), "a group appears twice"
+    )
+    _require(len(answer.parts) == len(plan.parts), "the response does not cover every part of its query plan")
+    for place, part in enumerate(plan.parts):
+        _require(not part.parts, "the query plan has nested parts")
+        _require(
+            set(part.columns) <= set(plan.columns),
+            "a part of the query plan uses columns that are not in the main plan",
+        )
+        require_consistent(answer.of_part(place))
+
+
+def _require_cell(figure: Figure, cells: Mapping[Figure, Cell]) -> None:
+    match figure.kind, cells[figure]:
+        case "rows" | "persons" | "values", Count() as count:
+            _require_range(count)
+        case "sum" | "squares", Sum(total, values):
+            _require(int(values) or not Decimal(total), "a sum is nonzero but is based on zero values")
+            _require(figure.kind == "sum" or Decimal(total) >= 0, "a sum of squares is negative")
+            if isinstance(plain := cells[Figure("sum", figure.column)], Sum):
+                _require(
+                    int(plain.values) == int(values),
+                    "a sum and its sum of squares are based on different numbers of values",
+                )
+        case "bins", Bins(runs):
+            ends = [-1, *(last for last, _ in runs)]
+            _require(runs and ends == sorted(set(ends)), "the bins are not in ascending order")
+            for _, count in runs:
+                _require_range(count)
+        case _, Withheld("threshold"):
+            pass
+        case "sum" | "squares" | "bins", Withheld("values" | "remainder" | "earlier" | "memory" | "full"):
+            pass
+        case _:
+            raise DecodeError(
+                "a cell does not match its aggregate type: the site's response contains a value that is"
+                " invalid for the requested statistic"
+            )
+
+
+def _require_range(count: Count) -> None:
+    _require(int(count.low) <= int(count.high or count.low), "a range's upper bound is below its lower bound")
+
+
+def require_fitting(terms: Terms, plan: Plan, answer: Answer) -> None:
+    """Check that an answer can be pooled with all others that pass this check.
+
+    Raises:
+        DecodeError: it is inconsistent, has another plan, or contradicts the terms.
+    """
+    _require((answer.plan, plan.table) == (plan, terms.name), "the response is for a different query")
+    require_consistent(answer)
+    _require(
+        answer.least_group >= terms.least_group,
+        "the response uses a smaller minimum group size than the table definition requires",
+    )
+    _require(
+        terms.zeros or not answer.no_others,
+        "the response reveals empty groups, but the table definition does not allow zero counts",
+    )
+    for place, key in enumerate(bare_keys(terms, plan)):
+        if plan.groups[place].type == "decimal":
+            for text in filter(None, (row.group[place] for row in answer.rows)):
+                _require(
+                    key and len(text.partition(".")[2]) == key.places,
+                    "a group value has the wrong number of decimal places",
+                )
+                _require(sum(map(str.isdigit, text)) <= _DECIMAL_DIGITS, "a group value has too many digits")
+    for place, figure in enumerate(plan.figures):
+        if column := terms.column(figure.column):
+            for row in answer.rows:
+                _require_of_column(column, figure, row.cells[place])
+        else:
+            _require(
+                figure in (Figure("rows"), Figure("persons")),
+                "the query plan uses a column that is not in the table definition",
+            )
+    for place, part in enumerate(plan.parts):
+        require_fitting(terms, part, answer.of_part(place))
+
+
+def _require_of_column(column: Column, figure: Figure, cell: Cell) -> None:
+    match figure.kind, cell:
+        case _, Bins(runs):
+            _require(
+                runs[-1][0] == len(column.edges), "the response's bins do not match the table definition"
+            )
+        case "sum", Sum(total, values) if column.type != "float":
+            units = Fraction(total) * 10**column.places
+            _require(units.denominator == 1, "a sum has more decimal places than its column")
+            _require(
+                abs(units) <= int(values) * 2**63, "a sum is larger than is possible for its number of values"
+            )
+        case _:
+            pass
+
+
+def decode_answer_file(data: bytes) -> Answer:
+    """Raises: DecodeError: the bytes are too many, malformed or inconsistent."""
+    if len(data) > ANSWER_BYTES_MAX:
+        raise DecodeError(f"a site response must be at most {ANSWER_BYTES_MAX} bytes")
+    try:
+        answer = msgspec.json.decode(data, type=Answer)
+    except (msgspec.DecodeError, ValueError, RecursionError) as exc:
+        raise DecodeError("the file is not a valid JSON site response") from exc
+    require_consistent(answer)
+    return answer

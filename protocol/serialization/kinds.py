@@ -1,0 +1,202 @@
+"""The table of all kinds of record.
+
+A row has everything that the code asks of a kind: the form and size of its body, the log that it is kept in, whether it
+counts for or against, whose key signs it, the records that it depends on, and its traits. Numbers are never used twice.
+
+*Polarity*: a favourable record counts only if an ask relies on it. An adverse record counts as soon as a voter holds
+it. If polarity is by outcome, the header says the outcome, and the table lists the adverse outcomes. An adverse record
+of any kind is kept in the governance log, because every member needs it.
+
+Spec: docs/spec/kinds.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final, Literal, TypeAlias
+
+from comity.protocol.bodies import accountability, execution, governance
+from comity.protocol.decision_inputs import vouchers
+from comity.protocol.limits import ACTUATION_BYTES_MAX, ASK_BODY_BYTES_MAX, BODY_BYTES_MAX, VOTE_BYTES_MAX
+from comity.protocol.pooling.records import Offer, Question
+from comity.protocol.serialization.encoding import Form
+
+Log: TypeAlias = Literal["governance", "execution"]
+Polarity: TypeAlias = Literal["favourable", "adverse", "neutral", "by_outcome"]
+Signer: TypeAlias = Literal["members", "organization", "ballot", "node", "subject", "any"]
+"""The key that signs: the organization keys of all members, the organization's key, its key for ballots, a node's key,
+a person's or agent's own key, or any key of the organization but the one for governance."""
+Trait: TypeAlias = Literal[
+    "submitted",
+    "signed_again",
+    "shown",
+    "followed",
+    "has_rules",
+    "read_later",
+    "never_pruned",
+    "revokes",
+    "revocable",
+    "lapses",
+    "logged",
+]
+"""How nodes treat records of a kind:
+
+- `submitted`: people sign them and submit them to their node. Commits come beside the epoch that they chose. Nodes make
+  all other records, or get them from peers.
+- `signed_again`: they count while the newest epoch has the organization's key that signed them. The organization can
+  sign them again with its new key.
+- `shown`: open pages and the webhook look for new ones.
+- `followed`: when one arrives, the node updates its peers and its list of governed assets.
+- `has_rules`: they have rules to compile, so they take the longest to admit, up to a fifth of a second.
+- `read_later`: they become many, and are found by subject, name or id. A node does not read them when it starts.
+- `never_pruned`: they stay when old records are removed from a store.
+- `revokes`: they take other records back, for a time or for good, and every member acknowledges them. Other adverse
+  records concern one intent, or need no trust in their author.
+- `revocable`: they can be taken back. Votes, permits, starts and actuations cannot. Otherwise a voter could revoke its
+  old votes, and make everything that rests on them unusable.
+- `lapses`: they stop counting when the authority over their key is taken back. Certificates and lineage do not.
+  Decisions and work under a key that was in force remain valid, and are marked when they are used next
+  (docs/spec/decision.md section 3).
+- `logged`: they change who is in control, so each node appends them to its log, whoever has signed them.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """One row of the table.
+
+    Attributes:
+        form: the form of the body. It changes only with the version of the record.
+        depends_on: the fields of the body that name records without which this record cannot be checked.
+    """
+
+    number: int
+    name: str
+    form: type[Form]
+    polarity: Polarity
+    signer: Signer
+    log: Log
+    erasable: bool
+    outcomes: frozenset[str]
+    adverse_outcomes: frozenset[str]
+    depends_on: tuple[str, ...]
+    bytes_max: int
+    traits: frozenset[str]
+
+    def is_adverse(self, outcome: str | None) -> bool:
+        return self.polarity == "adverse" or (outcome is not None and outcome in self.adverse_outcomes)
+
+    def log_of(self, outcome: str | None) -> Log:
+        return "governance" if self.is_adverse(outcome) else self.log
+
+
+_EXECUTION: Final = range(32, 64)
+"""The numbers of the execution family."""
+
+
+def _kind(
+    number: int,
+    name: str,
+    form: type[Form],
+    polarity: Polarity,
+    signer: Signer,
+    traits: str = "",
+    *,
+    outcomes: str = "",
+    depends_on: str = "",
+    bytes_max: int = BODY_BYTES_MAX,
+    log: Log | None = None,
+) -> Kind:
+    """A row from lists of words. The adverse outcomes come after a bar."""
+    log = log or ("execution" if number in _EXECUTION else "governance")
+    good, _, bad = outcomes.partition("|")
+    return Kind(
+        number=number,
+        name=name,
+        form=form,
+        polarity=polarity,
+        signer=signer,
+        log=log,
+        # The state of a coalition rests on governance records. They are never erased, so erasure never changes state.
+        erasable=log == "execution",
+        outcomes=frozenset((good + bad).split()),
+        adverse_outcomes=frozenset(bad.split()),
+        depends_on=tuple(depends_on.split()),
+        bytes_max=bytes_max,
+        traits=frozenset(traits.split()),
+    )
+
+
+_TABLE: Final = (
+    # Governance
+    _kind(1, "epoch", governance.Epoch, "favourable", "members", "submitted logged"),
+    _kind(2, "proposal", governance.Proposal, "neutral", "organization"),
+    _kind(3, "prepare", governance.Prepare, "neutral", "ballot"),
+    _kind(4, "commit", governance.Commit, "neutral", "ballot", "submitted"),
+    _kind(5, "node_certificate", governance.NodeCertificate, "favourable", "organization",
+          "submitted followed revocable"),
+    _kind(6, "address", governance.Address, "neutral", "node", "followed"),
+    _kind(7, "taxonomy", governance.Taxonomy, "favourable", "organization", "submitted followed"),
+    _kind(8, "policy", governance.Policy, "favourable", "organization", "submitted followed has_rules"),
+    _kind(9, "owner_policy", governance.OwnerPolicy, "favourable", "organization",
+          "submitted signed_again has_rules revocable logged"),
+    _kind(10, "credential", governance.Credential, "favourable", "any",
+          "submitted signed_again shown read_later revocable lapses"),
+    _kind(11, "revocation", governance.Revocation, "adverse", "any",
+          "submitted shown followed read_later revokes logged"),
+    _kind(12, "suspension", governance.Suspension, "adverse", "any",
+          "submitted shown followed read_later revokes logged"),
+    _kind(13, "acknowledgement", governance.Acknowledgement, "neutral", "node", "read_later"),
+    _kind(14, "comment", governance.Comment, "neutral", "any", "shown"),
+    _kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
+          "submitted signed_again revocable"),
+    _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
+    _kind(17, "recognised_epoch", vouchers.RecognisedEpoch, "adverse", "node"),
+    _kind(18, "offer", Offer, "neutral", "node", "shown revocable"),
+    _kind(19, "question", Question, "neutral", "node", "shown read_later", depends_on="credential"),
+    # Execution
+    _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
+    _kind(33, "observation", execution.Observation, "by_outcome", "any",
+          "submitted shown read_later revocable lapses",
+          outcomes="passed approved observed | failed disputed withdrawn"),
+    _kind(34, "launch_ticket", execution.LaunchTicket, "favourable", "subject",
+          "submitted never_pruned revocable lapses"),
+    _kind(35, "attestation", execution.Attestation, "favourable", "node",
+          "revocable lapses", depends_on="endorsements"),
+    _kind(36, "appraisal", execution.Appraisal, "by_outcome", "node",
+          outcomes="affirming none | warning contraindicated", depends_on="attestation endorsements"),
+    _kind(37, "challenge", execution.Challenge, "favourable", "node"),
+    _kind(38, "ask", execution.Ask, "neutral", "node",
+          depends_on="intent relied", bytes_max=ASK_BODY_BYTES_MAX),
+    _kind(39, "vote", execution.Vote, "neutral", "node",
+          "shown", depends_on="intent ask adverse", bytes_max=VOTE_BYTES_MAX),
+    _kind(40, "permit", execution.Permit, "favourable", "node", "shown", depends_on="intent ask votes"),
+    _kind(41, "refusal", execution.Refusal, "neutral", "node", "shown", depends_on="intent ask votes"),
+    _kind(42, "start", execution.Start, "neutral", "node", depends_on="intent permit"),
+    _kind(43, "actuation", execution.Actuation, "by_outcome", "node",
+          "shown never_pruned", outcomes="staged promoted | rolled_back quarantined",
+          depends_on="intent permit start inputs transitions attestation", bytes_max=ACTUATION_BYTES_MAX),
+    _kind(44, "verification", execution.Verification, "by_outcome", "any",
+          "submitted read_later revocable lapses", outcomes="passed | failed"),
+    # A transition changes the owners of data for every member that uses the data, so every member holds it.
+    _kind(45, "transition", execution.Transition, "favourable", "organization",
+          "submitted signed_again revocable", log="governance"),
+    _kind(46, "share_release", execution.ShareRelease, "neutral", "node", "never_pruned"),
+    _kind(47, "voucher", vouchers.Voucher, "favourable", "node", "revocable", depends_on="epochs"),
+    # Accountability
+    _kind(64, "checkpoint", accountability.Checkpoint, "neutral", "node"),
+    _kind(65, "cosignature", accountability.Cosignature, "neutral", "node", depends_on="checkpoint"),
+    _kind(66, "misbehaviour", accountability.Misbehaviour, "adverse", "node", "shown logged"),
+    _kind(67, "erased", accountability.Erased, "neutral", "organization"),
+)  # fmt: skip
+
+KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})
+"""Every kind by its name."""
+KIND_OF: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
+"""The name of every kind, by the form of its body."""
+
+
+def kinds_with(trait: Trait) -> tuple[str, ...]:
+    """The names of the kinds that have a trait."""
+    return tuple(kind.name for kind in KINDS.values() if trait in kind.traits)

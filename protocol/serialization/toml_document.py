@@ -1,0 +1,478 @@
+"""The reader of all TOML files that people write: settings, coalition files, cards, roots, policies, intent files.
+
+Every error names the file, the line and the key. `parse_toml` reads a text; `read_toml` in `node/node_dir/private_files.py`
+reads a file. `TomlDocument.read` makes a value whose class says how a file writes each field. `TomlDocument.convert`
+reads a file by a schema of msgspec, which is fast for long lists.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+import tomllib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, is_dataclass
+from functools import lru_cache
+from inspect import Parameter, signature
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    TypeAlias,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgspec
+
+from comity.protocol.errors import ConfigError, DecodeError
+
+Key: TypeAlias = tuple[str | int, ...]
+"""Names of tables and keys, and indices in arrays of tables, from the top."""
+T = TypeVar("T")
+
+CARD: Final = "a node card"
+COALITION: Final = "a coalition file"
+POLICY: Final = "a policy file"
+ROOTS: Final = "a roots file"
+TAXONOMY: Final = "a taxonomy file"
+SETTINGS: Final = "a node settings file"
+_ROOTS: Final = frozenset({"coalition", "epoch_number", "epoch"})
+_KEYS_OF_KINDS: Final[tuple[tuple[str, frozenset[str]], ...]] = (
+    (CARD, frozenset({"organization_key", "node_key"})),
+    (COALITION, frozenset({"members", "records", "draft"})),
+    (ROOTS, _ROOTS),
+    (TAXONOMY, frozenset({"classes"})),
+    (POLICY, frozenset({"rules", "assets", "purposes", "tables"})),
+    (SETTINGS, frozenset({"listen"})),
+)
+"""Keys that only files of one kind have. A coalition file also has all keys of a roots file."""
+
+_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
+_SHOWN_MAX: Final = 80
+_AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of document))\)$")
+_KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
+_TWICE: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
+"""The errors of `tomllib` for a key or a table that the file already has."""
+_TOKEN: Final = re.compile(
+    r'''"""(?:[^"\\]+|\\.|"(?!""))*"{3,5}|\'\'\'(?:[^']+|'(?!''))*'{3,5}'''
+    r"""|"(?:[^"\\]+|\\.)*"|'[^']*'|\#[^\n]*|[][{}=\n]""",
+    re.DOTALL,
+)
+"""Strings and comments as a whole, and the signs that begin and end a statement."""
+
+
+@dataclass(frozen=True, slots=True)
+class TomlFormat:
+    """Says how files write the value of a field: `Annotated[bytes, TomlFormat(DIGEST, digest_of)]`.
+
+    Attributes:
+        wanted: a description of the value, for errors.
+        read: makes the value, or raises ValueError or DecodeError. Without it, msgspec reads the type of the field.
+    """
+
+    wanted: str
+    read: Callable[[Any], Any] | None = None
+
+    @staticmethod
+    def of(form: Any) -> TomlFormat:
+        """The way in which values of an annotated type are written."""
+        return next((arg for arg in get_args(form) if isinstance(arg, TomlFormat)), TomlFormat(""))
+
+
+@dataclass(frozen=True, slots=True)
+class Field:
+    """A key of a table: the type of its value, as for `TomlDocument.read`, and whether the key is required."""
+
+    form: Any
+    required: bool = False
+
+
+class MisfitError(ConfigError):
+    """Parts of a file contradict each other. `key` is the part that is wrong."""
+
+    def __init__(self, key: Key, problem: str) -> None:
+        super().__init__(f"{'.'.join(map(str, key))}: {problem}")
+        self.key = key
+        self.problem = problem
+
+
+@dataclass(frozen=True, slots=True)
+class TomlDocument:
+    """The values of a file, and its text. `source` is the name of the file in errors."""
+
+    source: str
+    text: str
+    values: dict[str, Any]
+
+    def place(self, key: Key) -> str:
+        """The place of a key, as errors begin: `coalition.toml:12: members[1].keys`."""
+        line = self.line_of(key)
+        return f"{self.source}{'' if line is None else f':{line}'}: {self.written(key)}"
+
+    def error(self, key: Key, problem: str) -> ConfigError:
+        """An error that names file, line and key."""
+        return ConfigError(f"{self.place(key)}: {problem}")
+
+    def unknown(self, key: Key, known: Sequence[str]) -> ConfigError:
+        """The error for a key that has no meaning. It suggests the most similar key."""
+        return self.error(key, f"unknown key; {nearest(str(key[-1]), known)}")
+
+    def unknown_value(self, key: Key, what: str, name: str, known: Sequence[str]) -> ConfigError:
+        """The error for a value that names nothing. It suggests the most similar name."""
+        return self.error(key, f"unknown {what} {name}; {nearest(name, known)}")
+
+    def written(self, key: Key) -> str:
+        """A key as people read it: `members[1].nodes[0].key`."""
+        parts = (f"[{part}]" if isinstance(part, int) else f".{part:.{_SHOWN_MAX}}" for part in key)
+        return "".join(parts).removeprefix(".")
+
+    def require_kind(self, wanted: str) -> None:
+        """Check that the file is not clearly a file of another kind. Its reader checks the rest.
+
+        Raises:
+            ConfigError: the file is of another kind, which the message names.
+        """
+        kinds = [kind for kind, keys in _KEYS_OF_KINDS if keys & self.values.keys()]
+        if ROOTS in kinds and (COALITION in kinds or not self.values.keys() >= _ROOTS):
+            kinds.remove(ROOTS)
+        # A file with keys of several kinds may be a wrong file of this kind: its reader names the key and its line.
+        if kinds and wanted not in kinds:
+            raise ConfigError(f"{self.source}: expected {wanted}, but this is {kinds[0]}.")
+
+    def read(self, form: Any, key: Key = (), value: Any = None) -> Any:
+        """Read a value, and everything in it, by its type.
+
+        Args:
+            form: the fields of a table, or a class that has them; a tuple of such a class, for an array of tables; a
+                mapping whose names the user chooses; or a type that is annotated with `TomlFormat`.
+            key, value: the place of the value, and the value. By default the whole file is read.
+
+        Raises:
+            ConfigError: a key is unknown or missing, or a value does not fit.
+        """
+        value = value if key else self.values
+        if isinstance(form, Mapping):
+            return self._table(cast("Mapping[str, Field]", form), key, value)
+        if fields := fields_of(form):
+            return form(**self._table(fields, key, value))
+        parts = get_args(form)
+        if get_origin(form) is Mapping:
+            return {
+                self.read(parts[0], (*key, name), name): self.read(parts[1], (*key, name), part)
+                for name, part in self._names(key, value).items()
+            }
+        how = TomlFormat.of(form)
+        plain = parts[0] if how.wanted and how.read is None else form
+        if get_origin(plain) is tuple and fields_of(element := get_args(plain)[0]):
+            if not isinstance(value, list):
+                heading = ".".join(part for part in key if isinstance(part, str))
+                raise self.error(key, f"expected an array of tables, each starting with [[{heading}]]")
+            tables = enumerate(cast("Sequence[Any]", value))
+            return tuple(self.read(element, (*key, index), table) for index, table in tables)
+        try:
+            return msgspec.convert(value, form) if how.read is None else how.read(value)
+        except (ValueError, DecodeError) as exc:
+            raise self.error(key, _value_problem(exc, value, how.wanted, get_args(parts[0]))) from exc
+
+    def _table(self, fields: Mapping[str, Field], key: Key, value: Any) -> dict[str, Any]:
+        table = self._names(key, value)
+        known = {name: part for name, part in table.items() if name in fields}
+        read = {name: self.read(fields[name].form, (*key, name), part) for name, part in known.items()}
+        self._require_known(fields, key, table, {})
+        return read
+
+    def _names(self, key: Key, value: Any) -> dict[str, Any]:
+        if not isinstance(value, dict):
+            raise self.error(key, "expected a table")
+        return cast("dict[str, Any]", value)
+
+    def _require_known(
+        self, fields: Mapping[str, Field], key: Key, table: Mapping[str, Any], wanted: Mapping[str, str]
+    ) -> None:
+        """Check that a table has all required keys and no unknown one."""
+        for name in table:
+            if name not in fields:
+                raise self.unknown((*key, name), tuple(fields))
+        for name, field in fields.items():
+            if field.required and name not in table:
+                description = TomlFormat.of(field.form).wanted or wanted.get(name)
+                expected = f"; expected {description}" if description else ""
+                raise self.error((*key, name), f"required key is missing{expected}")
+
+    def convert(self, form: type[T], wanted: Mapping[str, str]) -> T:
+        """Read the whole file by a schema.
+
+        Args:
+            form: a struct of msgspec that forbids unknown fields.
+            wanted: descriptions of the values of fields, for errors. Without one, msgspec describes the value.
+
+        Raises:
+            ConfigError: a key is unknown or missing, or a value does not fit.
+        """
+        try:
+            return msgspec.convert(self.values, form)
+        except msgspec.ValidationError as exc:
+            raise self._misfit((), self.values, form, wanted, str(exc)) from exc
+
+    def _misfit(
+        self, key: Key, value: Any, form: Any, wanted: Mapping[str, str], problem: str
+    ) -> ConfigError:
+        """The error for the innermost part of a value that does not fit."""
+        forms = get_args(form) if get_origin(form) in (Union, UnionType) else (form,)
+        tables = filter(None, map(fields_of, forms if isinstance(value, dict) else ()))
+        fields: Mapping[str, Field] = next(tables, dict[str, Field]())
+        if fields:
+            self._require_known(fields, key, cast("dict[str, Any]", value), wanted)
+        for name, part, part_form in _parts(value, form):
+            try:
+                msgspec.convert(part, part_form)
+            except msgspec.ValidationError as exc:
+                if name in fields:
+                    # The user chooses the names inside of a field, so the description of the field applies to them.
+                    problem = f"expected {wanted[str(name)]}" if name in wanted else str(exc)
+                return self._misfit((*key, name), part, part_form, wanted, problem)
+        return self.error(key, problem.partition(" - at `")[0])
+
+    def header_lines(self) -> list[int]:
+        """The lines of all table headers."""
+        return [line for line, statement in _statements(self.text) if statement.lstrip().startswith("[")]
+
+    def line_of(self, key: Key) -> int | None:
+        """The line of a key, or of the table that it would be in. None if that is the top of the file."""
+        whole, begun = _lines(self.text)
+        if key in begun:
+            return begun[key]
+        return next((whole[key[:n]] for n in range(len(key) - 1, 0, -1) if key[:n] in whole), None)
+
+
+def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
+    """Read a text. `source` names it in errors.
+
+    Raises:
+        ConfigError: the text is longer than `bytes_max`, not UTF-8, or not TOML. The message names line and key.
+    """
+    data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
+    if len(data) > bytes_max:
+        raise ConfigError(
+            f"{source}: the file is larger than {bytes_max} bytes. Check that you specified the right file."
+        )
+    decoded = decode_text(data, source)
+    try:
+        return TomlDocument(source, decoded.replace("\r\n", "\n"), tomllib.loads(decoded))
+    except (ValueError, OverflowError, RecursionError) as exc:
+        # Besides TOMLDecodeError: numbers too long for Python, and arrays too deep for its stack.
+        raise ConfigError(_syntax_problem(str(exc), decoded, source)) from exc
+
+
+def with_value(document: TomlDocument, key: str | Key, value: str) -> str:
+    """The text of a document in which a key has another value, given in TOML. All comments stay.
+
+    A key below the top has to be there already, in a line of its own.
+    """
+    place = (key,) if isinstance(key, str) else key
+    line, lines, key = document.line_of(place), document.text.split("\n"), str(place[-1])
+    if line is None:
+        return f"{key} = {value}\n{document.text}"
+    above, rest, depth = lines[: line - 1], "\n".join(lines[line - 1 :]), 0
+    for token in _TOKEN.finditer(rest + "\n"):
+        depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+        if token[0][0] in "#\n" and not depth:
+            rest = ("" if token[0] == "\n" else " ") + rest[token.start() :]
+            break
+        if token[0][0] == "#":
+            above.append(token[0])
+    return "\n".join([*above, f"{key} = {value}{rest}"])
+
+
+def with_items(document: TomlDocument, key: Key, items: Sequence[str]) -> str:
+    """The text of a document in which an array or an inline table has further items, given in TOML.
+
+    An array gets a line for each, so that a diff shows each. Raises: ConfigError: the value is a table with a header.
+    """
+    lines, depth = document.text.split("\n"), 0
+    first = (document.line_of(key) or 1) - 1
+    above, rest = lines[:first], "\n".join(lines[first:])
+    if rest.lstrip().startswith("["):
+        raise document.error(key, "cannot add items to this table; rewrite it as an inline table on one line")
+    code = rest
+    for token in _TOKEN.finditer(rest + "\n"):
+        depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+        if token[0][0] == "#":
+            code = code[: token.start()] + " " * len(token[0]) + code[token.end() :]
+        if token[0] in ("]", "}") and not depth:
+            end = len(code[: token.start()].rstrip())
+            head = rest[:end] + ("" if rest[end - 1] in "[{," else ",") + rest[end : token.start()].rstrip()
+            added = (
+                "".join(f"\n    {item}," for item in items) + "\n"
+                if token[0] == "]"
+                else f" {', '.join(items)} "
+            )
+            return "\n".join([*above, head + added + rest[token.start() :]])
+    raise document.error(key, "cannot add items to this value; rewrite it as an array in brackets")
+
+
+def decode_text(data: bytes, source: str) -> str:
+    """The text of a file that people write.
+
+    Raises:
+        ConfigError: the file is not UTF-8. The message names the line.
+    """
+    try:
+        if b"\0" in data:
+            # UTF-16 and UTF-32 write letters with zero bytes.
+            raise UnicodeDecodeError("utf-8", data, data.index(b"\0"), len(data), "a zero byte")
+        # Some editors of Windows begin every UTF-8 file with a byte order mark.
+        return data.removeprefix(_BYTE_ORDER_MARK).decode()
+    except UnicodeDecodeError as exc:
+        line = exc.object.count(b"\n", 0, exc.start) + 1
+        raise ConfigError(
+            f"{source}:{line}: the file is not valid UTF-8. Save it with UTF-8 encoding."
+        ) from exc
+
+
+def nearest(name: str, known: Sequence[str]) -> str:
+    """The known name that was probably meant, or all known names."""
+    near = difflib.get_close_matches(name, known, n=1)
+    return f"did you mean {near[0]}?" if near else f"valid choices: {', '.join(known) or 'none'}"
+
+
+def _syntax_problem(problem: str, text: str, source: str) -> str:
+    """The error of `tomllib`, with the line, and the key at the beginning of that line."""
+    at = _AT_LINE.search(problem)
+    if at is None:
+        return f"{source}: invalid TOML: {problem}"
+    lines = text.split("\n")
+    number = int(at[1]) if at[1] else text.rstrip().count("\n") + 1
+    key = _KEY.match(lines[number - 1])
+    where = f"{source}:{number}: " + (f"{key[1]}: " if key is not None else "")
+    reason = problem.removesuffix(at[0])
+    if reason.startswith(_TWICE):
+        return f"{where}defined more than once in this file: {reason}"
+    if at[3]:
+        return f"{where}invalid TOML: {reason} at the end of the file. The file may be truncated."
+    sign = lines[number - 1][int(at[2]) - 1 : int(at[2])]
+    # Typographic quotes and spaces look like those of TOML.
+    shown = "" if sign.isascii() else f" at the character {sign!a}"
+    return f"{where}invalid TOML: {reason}{shown} (column {at[2]})"
+
+
+@lru_cache(maxsize=1)
+def _lines(text: str) -> tuple[dict[Key, int], dict[Key, int]]:
+    """The first line of each place, and the first line of each key that a place is or lies in."""
+    whole: dict[Key, int] = {}
+    begun: dict[Key, int] = {}
+    for line, place in _places(text):
+        whole.setdefault(place, line)
+        for end in range(1, len(place) + 1):
+            # `a.b = 1` is a place of `a`, too, and an inline table is a place of everything in it.
+            begun.setdefault(place[:end], line)
+    return whole, begun
+
+
+def _places(text: str) -> Iterator[tuple[int, Key]]:
+    """The lines of every table header, and of every key that is not inside of a value."""
+    counts: dict[Key, int] = {}
+    table: Key = ()
+    for line, statement in _statements(text):
+        names = _names(statement)
+        if statement.lstrip().startswith("["):
+            table = _with_indices(names[:-1], counts) + names[-1:]
+            if statement.lstrip().startswith("[["):
+                counts[table] = counts.get(table, -1) + 1
+                table = (*table, counts[table])
+            yield line, table
+        elif names:
+            yield line, table + names
+
+
+def _statements(text: str) -> Iterator[tuple[int, str]]:
+    """The line and the text of every table header, and of every key up to its value."""
+    line, begin, end, depth = 1, 0, 0, 0
+    for token in _TOKEN.finditer(text + "\n"):
+        sign = token[0]
+        if sign in ("[", "{"):
+            depth += 1
+        elif sign in ("]", "}"):
+            depth -= 1
+        elif sign == "=" and not depth and end <= begin:
+            end = token.start()
+        elif sign == "\n" and not depth:
+            yield line, f"{text[begin:end]} = 0" if end > begin else text[begin : token.start()]
+            line += text.count("\n", begin, token.end())
+            begin = end = token.end()
+
+
+@lru_cache(maxsize=1_024)
+def _names(statement: str) -> Key:
+    """The parts of a dotted key, read by the TOML reader itself. A comment has none."""
+    value: Any = tomllib.loads(statement)
+    names: list[str] = []
+    while value and isinstance(value, dict | list):
+        if isinstance(value, list):
+            value = cast("Sequence[Any]", value)[0]
+            continue
+        ((name, value),) = cast("dict[str, Any]", value).items()
+        names.append(name)
+    return tuple(names)
+
+
+def _with_indices(names: Key, counts: dict[Key, int]) -> Key:
+    """Names with the index of the last element of each array of tables."""
+    key: Key = ()
+    for name in names:
+        key = (*key, name)
+        if key in counts:
+            key = (*key, counts[key])
+    return key
+
+
+@lru_cache
+def fields_of(form: Any) -> Mapping[str, Field]:
+    """The keys of the table that a dataclass or a struct is read from. Other types have none."""
+    if not (isinstance(form, type) and (is_dataclass(form) or issubclass(form, msgspec.Struct))):
+        return {}
+    forms = get_type_hints(form, include_extras=True)
+    fields = signature(form).parameters.values()
+    return {field.name: Field(forms[field.name], field.default is Parameter.empty) for field in fields}
+
+
+def _value_problem(exc: Exception, value: Any, wanted: str, choices: Sequence[Any]) -> str:
+    """Say what is wrong with a value, what is allowed, and which of the `choices` was probably meant."""
+    if isinstance(exc, DecodeError):
+        return f"expected {wanted}: {exc}"
+    if str(exc).removeprefix("not ") in wanted:
+        return f"expected {wanted}"
+    if not isinstance(exc, msgspec.ValidationError):
+        # The error of an address says how to write it.
+        repeats = wanted in str(exc) or str(exc).rpartition("; expected ")[2] in wanted
+        return str(exc) if repeats else f"{str(exc).removesuffix('.')}; expected {wanted}"
+    near = difflib.get_close_matches(str(value), [name for name in choices if isinstance(name, str)], n=1)
+    # The schema's message about a pattern does not help people.
+    return f"expected {wanted}, got {value!r:.{_SHOWN_MAX}}" + (f"; did you mean {near[0]}?" if near else "")
+
+
+def _parts(value: Any, form: Any) -> Iterator[tuple[str | int, Any, Any]]:
+    """The parts of a table or an array, each with its name or index and its form."""
+    if get_origin(form) is Annotated:
+        form = get_args(form)[0]
+    if get_origin(form) in (Union, UnionType):
+        for alternative in get_args(form):
+            yield from _parts(value, alternative)
+    elif isinstance(value, dict):
+        parts = cast("dict[str, Any]", value)
+        yield from (
+            (name, parts[name], field.form) for name, field in fields_of(form).items() if name in parts
+        )
+        if get_origin(form) is dict:
+            name_form, part_form = get_args(form)
+            for name, part in parts.items():
+                yield name, name, name_form
+                yield name, part, part_form
+    elif isinstance(value, list) and get_origin(form) is tuple:
+        yield from ((i, part, get_args(form)[0]) for i, part in enumerate(cast("Sequence[Any]", value)))

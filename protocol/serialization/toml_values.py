@@ -1,0 +1,88 @@
+"""Values as the TOML files of this project write them: dates, digests, keys and quoted text.
+
+`toml_document.py` reads the files. There is no general writer: each module writes its own file.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, is_dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+
+from comity.protocol.bodies.governance import PublicKey
+from comity.protocol.serialization.identifiers import DIGEST_BYTES
+
+DATE: Final = "a UTC timestamp in whole seconds, such as 2026-03-01T12:00:00Z"
+DIGEST: Final = f"{2 * DIGEST_BYTES} lowercase hex digits"
+KEY: Final = '{ suite = "ed25519", public = "64 hex digits" }'
+_DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
+_START: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def quote(text: str) -> str:
+    """A basic string. JSON escapes everything that TOML wants escaped, except DEL."""
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
+
+
+def literal(value: Any) -> str:
+    """A text, path, number, digest or key, or a list or table of them. A path is written as text, and bytes in hex."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int):
+        return str(value)
+    if isinstance(value, bytes):
+        return quote(value.hex())
+    if isinstance(value, PublicKey):
+        return f"{{ suite = {quote(value.suite)}, public = {literal(value.value)} }}"
+    if is_dataclass(value) and not isinstance(value, type):
+        return (
+            f"{{ {', '.join(f'{name} = {literal(part)}' for name, part in asdict(value).items() if part)} }}"
+        )
+    if isinstance(value, Mapping):
+        table = cast("Mapping[str, Any]", value)
+        return f"{{{', '.join(f'{quote(name)} = {literal(part)}' for name, part in table.items())}}}"
+    if isinstance(value, tuple):
+        return f"[{', '.join(map(literal, cast('Sequence[Any]', value)))}]"
+    return quote(str(value))
+
+
+def date_of(seconds: int) -> str:
+    """An offset date-time in UTC of whole seconds since 1970."""
+    return (_START + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def seconds_of(value: object) -> int:
+    """Whole seconds since 1970 of a date-time.
+
+    Raises:
+        ValueError: the value is not a date-time in UTC, in whole seconds, from 1970 on.
+    """
+    if not isinstance(value, datetime) or value.utcoffset() != timedelta(0) or value.microsecond:
+        raise ValueError(f"not {DATE}")
+    seconds = (value - _START) // timedelta(seconds=1)
+    if seconds < 0:
+        raise ValueError("the date is before 1970")
+    return seconds
+
+
+def digest_of(value: object) -> bytes:
+    """The digest that a string writes exactly as `bytes.hex` does. Raises `ValueError` for any other value."""
+    if not isinstance(value, str) or not _DIGEST.fullmatch(value):
+        raise ValueError(f"not {DIGEST}")
+    return bytes.fromhex(value)
+
+
+class _WrittenKey(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    suite: str
+    public: Annotated[str, msgspec.Meta(pattern=r"^(?:\s*[0-9A-Fa-f]{2})+\s*\Z")]
+
+
+def key_of(value: object) -> PublicKey:
+    """The public key that a table writes as `KEY` shows it. Raises `ValueError` for any other value."""
+    written = msgspec.convert(value, _WrittenKey)
+    return msgspec.convert({"suite": written.suite, "value": bytes.fromhex(written.public)}, PublicKey)

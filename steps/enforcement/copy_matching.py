@@ -1,0 +1,455 @@
+"""Find the values of classed input columns in the columns of an output, whatever their names.
+
+Classed columns are hashed when they are loaded. The other columns of the inputs only matter if they could explain a
+match, so they are kept as they were, and hashed then. Importing this module imports pandas and pyarrow.
+
+Spec: docs/spec/lineage.md section 6.1.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, Literal
+
+import numpy as np
+
+from comity.steps.enforcement import chance_matches
+from comity.steps.tables.arrow import pa, shows_no_value
+from comity.steps.tables.column_values import (
+    Column,
+    has_any,
+    hashes_of,
+    is_number_or_time,
+    leaves_of,
+    sample_of,
+    spelled,
+    without_repeats,
+)
+from comity.steps.tables.contact_values import addresses_within, contact_kind, kind_of_most
+from comity.steps.tables.formats import unwritable
+
+NEARLY_ALL: Final = 0.9
+"""The share of a column's distinct values that a copy has from its source. Code may fill gaps with other values."""
+STILL_MOST: Final = 0.5
+"""The same share for a column that was a copy before. In a small table, one filled gap is a large share."""
+COUNTS_MIN: Final = 4
+"""Different numbers of rows per value that two columns must share. Evenly spread values share theirs by chance."""
+LARGE_PART: Final = 0.3
+"""The share of its distinct values, or of those of the source, from which on a column holds some of its words."""
+RARE: Final = 0.05
+"""A value that more than this share of the rows has, and more than two rows, is no single person's."""
+SAMPLE_VALUES: Final = 1_000
+"""Values by which a column of numbers is ruled out, and shared values that are tested for chance."""
+KEPT_CELLS_MAX: Final = 20_000_000
+"""Cells without a class that are kept of earlier loads. A step may read its partitions one by one to save memory."""
+CODES_MAX: Final = 10_000
+"""Distinct values that are remembered of a column beyond that, beside those that its table has in a classed column."""
+
+
+@dataclass(eq=False)
+class InputColumn:
+    """A column of an input, with all of its partitions that were loaded."""
+
+    asset: str
+    name: str
+    is_classed: bool = False
+    parts: list[Any] = field(default_factory=list[Any])
+    """The hashes of the rows of each partition."""
+    unhashed: deque[Column] = field(default_factory=deque[Column])
+    _counts: tuple[Any, Any] | None = None
+
+    def hash_next(self) -> None:
+        self.parts.append(
+            _joined([hashes_of(spelled(leaf)) for leaf in leaves_of(self.unhashed.popleft().read())])
+        )
+        self._counts = None
+
+    def _counted(self) -> tuple[Any, Any]:
+        """The distinct hashes in ascending order, and the number of rows of each."""
+        while self.unhashed:
+            self.hash_next()
+        self._counts = self._counts or np.unique(_joined(self.parts), return_counts=True)
+        return self._counts
+
+    @property
+    def distinct(self) -> int:
+        return len(self._counted()[0])
+
+    def has(self, hashes: Any) -> Any:
+        """A mask of the hashes that the column has. It is ten times as fast if they ascend."""
+        own, _ = self._counted()
+        if not len(own):
+            return np.zeros(len(hashes), bool)
+        return own.take(own.searchsorted(hashes), mode="clip") == hashes
+
+    def are_rare(self, hashes: Any) -> Any:
+        own, counts = self._counted()
+        return counts[own.searchsorted(hashes)] <= max(2, RARE * counts.sum())
+
+    def has_in_order(self, rows: Any) -> bool:
+        return self.has(rows[:1]).all() and any(
+            np.array_equal(part, rows) for part in (*self.parts, _joined(self.parts))
+        )
+
+    def has_in_any_order(self, rows: Any) -> bool:
+        """Whether the column has each value exactly as often as some rows do, which chance would not explain."""
+        own, counts = self._counted()
+        if len(rows) != self.rows or len(own) < chance_matches.SEVERAL:
+            return False
+        return len(np.unique(counts)) >= COUNTS_MIN and np.array_equal(np.sort(rows), own.repeat(counts))
+
+    def repeats(self, source: InputColumn) -> bool:
+        """Whether this is a classed copy of a source. An earlier step may have made it."""
+        return self.is_classed and source.has_in_order(_joined(self.parts))
+
+    @property
+    def rows(self) -> int:
+        return int(self._counted()[1].sum())
+
+    def shares_of(self, hashes: Any) -> Any:
+        """The share of the rows that has each of some of the column's hashes."""
+        own, counts = self._counted()
+        return counts[own.searchsorted(hashes)] / self.rows
+
+    def has_with_gaps(self, rows: Any) -> bool:
+        """Whether the column has some rows in their order, and closer together than chance would put them."""
+        if not self.has(rows).all():
+            return False
+        own, places = _joined(self.parts).tobytes(), [0]
+        for row in rows:
+            places.append(own.find(row.tobytes(), places[-1]))
+            if places[-1] < 0:
+                return False
+        gaps = np.diff(places[1:]) / rows.itemsize * self.shares_of(rows[1:])
+        return bool(gaps.mean() <= chance_matches.GAP_MAX)
+
+    def may_have(self, texts: Any) -> bool:
+        """Whether the column may have one of a few values. A search in a long column costs less than hashes."""
+        if self.parts or sum(column.rows for column in self.unhashed) <= CODES_MAX:
+            return True
+        return any(has_any(leaf, texts) for column in self.unhashed for leaf in leaves_of(column.read()))
+
+
+class LoadedColumns:
+    """The columns of all inputs that Comity has loaded for a step."""
+
+    def __init__(self) -> None:
+        self.columns: dict[tuple[str, str], InputColumn] = {}
+        self._kept = deque[tuple[InputColumn, Column, list[Any]]]()
+        self._kept_cells = 0
+
+    def add(self, asset: str, columns: Iterable[Column], is_classed: Callable[[str], bool]) -> None:
+        """Remember one loaded table. Classed columns are hashed now, and the others only when they are needed."""
+        self._shrink()
+        classed: list[Any] = []
+        for column in columns:
+            loaded = self.columns.setdefault(
+                (asset, column.name), InputColumn(asset, column.name, is_classed(column.name))
+            )
+            loaded.unhashed.append(column)
+            if loaded.is_classed:
+                loaded.hash_next()
+                classed.append(loaded.parts[-1])
+            else:
+                self._kept.append((loaded, column, classed))
+                self._kept_cells += column.rows
+
+    def _shrink(self) -> None:
+        """Bound the memory: reduce the oldest columns without a class to hashes, as `CODES_MAX` describes."""
+        while self._kept_cells > KEPT_CELLS_MAX:
+            loaded, column, classed = self._kept.popleft()
+            self._kept_cells -= column.rows
+            if loaded.unhashed and loaded.unhashed[0] is column:
+                loaded.hash_next()
+                distinct = np.unique(loaded.parts.pop())
+                loaded.parts.append(
+                    _joined([distinct[:CODES_MAX], distinct[np.isin(distinct, _joined(classed))]])
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A column of an output that has `all` or `some` of its values from a source, or of which nobody can tell."""
+
+    column: str
+    source: InputColumn
+    extent: Literal["all", "some", "doubtful"]
+
+
+class OutputColumn:
+    """The values of an output's column, or of one of its fields. A batch without a classed value is only counted."""
+
+    def __init__(self, name: str, sources: Sequence[InputColumn]) -> None:
+        self.name, self.sources = name, sources
+        self._texts: list[Any] = []
+        self._rows: list[Any] = []
+        self._other_values = 0
+        self._in_prose: list[InputColumn] = []
+
+    def add(self, cells: Any) -> None:
+        """Keep a batch that shares values with a source (many, if numbers or times). Note addresses within texts."""
+        if is_number_or_time(cells):
+            sample = np.unique(hashes_of(spelled(sample_of(cells, SAMPLE_VALUES))))
+            if self._in_any_source(sample).sum() <= LARGE_PART * len(sample):
+                self._other_values += len(sample)
+                return
+        deduplicated = without_repeats(cells)
+        texts = spelled(deduplicated)
+        rows = hashes_of(texts)
+        if any(self._in_any_source(np.sort(part)).any() for part in (rows[:SAMPLE_VALUES], rows)):
+            self._texts.append(texts if deduplicated is cells else spelled(cells))
+            self._rows.append(rows if deduplicated is cells else hashes_of(self._texts[-1]))
+        else:
+            self._other_values += len(np.unique(rows[:CODES_MAX]))
+        if not is_number_or_time(cells):
+            addresses = np.sort(hashes_of(addresses_within(texts)))
+            self._in_prose += (source for source in self.sources if source.has(addresses).any())
+
+    def _in_any_source(self, hashes: Any) -> Any:
+        return np.logical_or.reduce([source.has(hashes) for source in self.sources])
+
+    @cached_property
+    def rows(self) -> Any:
+        return _joined(self._rows)
+
+    @cached_property
+    def _first_rows(self) -> Any:
+        """The row in which each distinct value is first, by ascending hash. Masks and places refer to it."""
+        # `np.unique` would sort stably, which takes three times as long.
+        order = self.rows.argsort()
+        if not len(order):
+            return order
+        return np.minimum.reduceat(order, np.flatnonzero(_differs_from_previous(self.rows[order])))
+
+    @cached_property
+    def distinct(self) -> Any:
+        return self.rows[self._first_rows]
+
+    @cached_property
+    def _all_texts(self) -> Any:
+        return pa.concat_arrays(self._texts)
+
+    def _values(self, places: Any) -> Any:
+        return self._all_texts.take(self._first_rows[places])
+
+    def _share(self, mask: Any) -> float:
+        return float(mask.sum()) / (len(mask) + self._other_values)
+
+    def _sample(self, source: InputColumn, mask: Any) -> dict[str, bool]:
+        """Some of the values that the source has, each with whether it is rare there."""
+        places = _sample_places(mask)
+        return dict(
+            zip(self._values(places).to_pylist(), source.are_rare(self.distinct[places]), strict=True)
+        )
+
+    def matches(self, others: Sequence[InputColumn], earlier: Sequence[InputColumn]) -> Iterator[Match]:
+        """Yield the sources of the column's values, unless chance or `others` explain the shared values.
+
+        A whole copy has `NEARLY_ALL` distinct values from its source. Partial copies are searched for only if no source
+        has enough for a whole copy. A source with less still counts as `some` if a text contains one of its addresses.
+
+        Args:
+            others: the input columns from which it would get no new class. They may explain shared values.
+            earlier: the sources that it has copied before. The share `STILL_MOST` is enough for these.
+        """
+        masks = ((source, source.has(self.distinct)) for source in self.sources)
+        shared = {source: mask for source, mask in masks if mask.any()}
+        whole = {source: mask for source, mask in shared.items() if self._share(mask) >= NEARLY_ALL}
+        has_no_values = len(self.rows) + self._other_values == 0
+        if has_no_values:
+            yield from (Match(self.name, source, "all") for source in earlier if not source.distinct)
+        for source, mask in shared.items():
+            excusing = [other for other in others if not other.repeats(source)]
+            if source in earlier and self._is_still_copy(mask, excusing):
+                whole[source] = mask
+                yield Match(self.name, source, "all")
+            elif source in whole:
+                extent = self._extent_of_copy(source, mask, excusing)
+                if extent:
+                    yield Match(self.name, source, extent)
+        if not whole:
+            yield from self._partial_matches(shared, others)
+        for source in dict.fromkeys(self._in_prose):
+            if source not in whole:
+                yield Match(self.name, source, "some")
+
+    def _partial_matches(self, shared: dict[InputColumn, Any], others: Sequence[InputColumn]) -> list[Match]:
+        """The sources of a part of the values. If together they give nearly all values, each counts as `all`."""
+        parts = {
+            source: mask for source, mask in shared.items() if self._is_partial_copy(source, mask, others)
+        }
+        if not parts:
+            return []
+        # Code may take each value from one of several columns.
+        is_made_of_parts = self._share(np.logical_or.reduce(list(parts.values()))) >= NEARLY_ALL
+        return [Match(self.name, source, "all" if is_made_of_parts else "some") for source in parts]
+
+    def _is_still_copy(self, mask: Any, others: Sequence[InputColumn]) -> bool:
+        """Whether an earlier copy is still a copy. Other columns may have a few of its values by chance."""
+        if self._share(mask) < STILL_MOST:
+            return False
+        if mask.sum() < chance_matches.SEVERAL:
+            return True
+        return bool(self._unexplained(mask, others).any())
+
+    def _extent_of_copy(
+        self, source: InputColumn, mask: Any, others: Sequence[InputColumn]
+    ) -> Literal["all", "doubtful", ""]:
+        """Judge a column that has nearly all of its values in common with a source. Empty means that it is no copy.
+
+        The evidence is the values themselves, or else their order or frequency. It does not count if `others` explain
+        it as well. Many unexplained values without such evidence are `doubtful`. `mask` marks the shared values.
+        Values are evidence if they are distinctive texts, or many sparse numbers or dates. They are only `doubtful` if
+        they may be the code's own labels, or if they are contact data that `others` also have.
+        """
+        sample = self._sample(source, mask)
+        if self._is_telling(source, sample):
+            if self._unexplained(mask, others).any():
+                return "doubtful" if self._may_be_labels(source, mask) else "all"
+            # The other column may only lack its class.
+            return "doubtful" if any(map(contact_kind, sample)) else ""
+        for has_rows_of in (self._is_in_order, self._is_filtered, self._is_reordered):
+            if has_rows_of(source):
+                alike = (other for other in others if other.may_have(self._values(slice(1))))
+                return "" if any(map(has_rows_of, alike)) else "all"
+        shares_few_values = len(sample) < min(chance_matches.MANY, max(3, source.distinct))
+        if shares_few_values:
+            return ""
+        return "doubtful" if self._unexplained(mask, others).any() else ""
+
+    def _may_be_labels(self, source: InputColumn, mask: Any) -> bool:
+        """Whether shared words may be the code's own labels, which only happen to be names in the source.
+
+        In a copy, the names of a few people would have to fill as many rows as the whole source has.
+        """
+        if len(self.rows) < source.rows:
+            return False
+        return chance_matches.may_be_labels(
+            list(self._sample(source, mask)), source.shares_of(self.distinct[mask]).sum()
+        )
+
+    def _is_filtered(self, source: InputColumn) -> bool:
+        """Whether the column begins with rows of a source, as a filter leaves them or a join repeats them."""
+        first = np.flatnonzero(self._first_rows < SAMPLE_VALUES)
+        in_row_order = self._values(first[self._first_rows[first].argsort()])
+        if not chance_matches.is_irregular(in_row_order.to_pylist()):
+            return False
+        rows = self.rows[:SAMPLE_VALUES]
+        return source.has_with_gaps(rows[_differs_from_previous(rows)])
+
+    def _is_telling(self, source: InputColumn, sample: dict[str, bool]) -> bool:
+        """Whether the shared values are evidence of a copy by themselves, in any order."""
+        if chance_matches.are_telling_texts(sample):
+            return True
+        return chance_matches.are_sparse(
+            list(sample), source.distinct, lambda near: source.has(hashes_of(near)).mean()
+        )
+
+    def _is_reordered(self, source: InputColumn) -> bool:
+        return source.has_in_any_order(self.rows)
+
+    def _is_in_order(self, source: InputColumn) -> bool:
+        if not source.has_in_order(self.rows):
+            return False
+        changes = int(np.count_nonzero(self.rows[1:] != self.rows[:-1]))
+        return chance_matches.is_telling_order(
+            self._values(self._first_rows.argsort()[:SAMPLE_VALUES]).to_pylist(), changes, len(self.distinct)
+        )
+
+    def _is_partial_copy(self, source: InputColumn, mask: Any, others: Sequence[InputColumn]) -> bool:
+        """Whether the values that the column shares with a source (`mask`) are a partial copy, and not chance.
+
+        Contact data among mostly other texts count even if `others` have them. Otherwise only values that `others` lack
+        count: one identifier that is not all digits, or a `LARGE_PART` of distinctive texts that are not just labels.
+        """
+        sample = self._sample(source, mask)
+        if not chance_matches.are_telling_texts(sample):
+            return False
+        if any(map(contact_kind, sample)) and not kind_of_most(self._values(slice(SAMPLE_VALUES))):
+            # An address among remarks is a leak, also if an input had it there already.
+            return True
+        unexplained = self._unexplained(mask, others)
+        sample = self._sample(source, unexplained)
+        texts = {value: is_rare for value, is_rare in sample.items() if not value.isdecimal()}
+        if any(chance_matches.is_identifier(value, is_rare=is_rare) for value, is_rare in texts.items()):
+            return True
+        if self._may_be_labels(source, unexplained):
+            return False
+        # Other people have the same names, and other numbers are equal, now and then.
+        is_large = unexplained.sum() >= LARGE_PART * min(
+            len(unexplained) + self._other_values, max(chance_matches.MANY, source.distinct)
+        )
+        return bool(is_large) and chance_matches.are_telling_texts(sample)
+
+    def _unexplained(self, mask: Any, others: Sequence[InputColumn]) -> Any:
+        unexplained = mask.copy()
+        for other in sorted(others, key=lambda other: other.name != self.name):
+            if unexplained.any() and other.may_have(self._values(_sample_places(unexplained))):
+                unexplained &= ~other.has(self.distinct)
+        return unexplained
+
+
+def _source_of_name(name: str, sources: Iterable[InputColumn]) -> InputColumn | None:
+    """The source whose address, telephone number or IBAN a column has as its name, as after a pivot."""
+    for source in sources:
+        text = name.removeprefix(f"{source.name}_").strip().lower()
+        contacts = [word for word in (text, *text.split("'")) if contact_kind(word)]
+        if contacts and source.has(hashes_of(contacts)).any():
+            return source
+    return None
+
+
+@shows_no_value
+def matches(
+    columns: Iterable[Column],
+    loaded: Sequence[InputColumn],
+    sources_of: Callable[[str], Sequence[InputColumn]],
+    earlier_of: Callable[[str], Sequence[InputColumn]] = lambda _: (),
+) -> list[Match]:
+    """Compare the columns of an output with the loaded ones.
+
+    Args:
+        sources_of: gives the columns that a name may copy.
+        earlier_of: gives those of them that it has copied before. They need less evidence, and none in an empty table.
+
+    Raises:
+        UnwritableError: the name of a column is an e-mail address, a telephone number or an IBAN of a classed column.
+    """
+    compared: dict[tuple[str, int], OutputColumn] = {}
+    is_empty = True
+    for column in columns:
+        is_empty = is_empty and not column.rows
+        if holder := _source_of_name(column.name, (source for source in loaded if source.is_classed)):
+            text = (
+                f"Some column names are values from `{holder.name}`, and column names are stored in Comity's"
+                " records. Rename those columns."
+            )
+            raise unwritable("column_copied", text, column="(names)", source=holder.name)
+        sources = sources_of(column.name)
+        if not sources:
+            continue
+        for place, leaf in enumerate(leaves_of(column.read())):
+            compared.setdefault((column.name, place), OutputColumn(column.name, sources)).add(leaf)
+    if is_empty:
+        return [Match(name, source, "all") for name, _ in compared for source in earlier_of(name)]
+    copies: list[Match] = []
+    for output in compared.values():
+        others = [other for other in loaded if other not in output.sources]
+        copies.extend(output.matches(others, earlier_of(output.name)))
+    return copies
+
+
+def _differs_from_previous(rows: Any) -> Any:
+    return np.append(arr=True, values=rows[1:] != rows[:-1])
+
+
+def _sample_places(mask: Any) -> Any:
+    """The first places that a mask marks. They are a fair sample, because hashes do not keep the order of values."""
+    return np.flatnonzero(mask)[:SAMPLE_VALUES]
+
+
+def _joined(hashes: Sequence[Any]) -> Any:
+    return hashes[0] if len(hashes) == 1 else np.concatenate([np.zeros(0, "uint64"), *hashes])

@@ -1,0 +1,230 @@
+"""Stops an export that has no list, a kept column that is personal, or kept text with addresses or numbers.
+
+Every store and engine words these errors here. They name columns and counts, and never a value.
+Importing this module imports no table library.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from comity.node.client import PermittedOutput
+from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
+from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW
+from comity.node.client.flag_names import is_flag_name
+from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.value_obligations import COARSER, CONDITIONS, for_columns
+from comity.protocol.serialization.name_escaping import AssetName, assets_as_written
+from comity.steps.enforcement.column_names import changes_of_columns
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
+
+Findings: TypeAlias = Mapping[str, Mapping[ContactKind, int]]
+"""By column: the number of distinct values of each kind."""
+COLUMNS_NAMED_MAX: Final = 60
+"""Most columns that one of these errors names: those of a usual table. The review shows all."""
+
+
+def name_of(permitted: PermittedOutput) -> str:
+    return AssetName.of_id(permitted.asset).written_path
+
+
+def may_be_value(name: str) -> bool:
+    """Whether the name of a column may be an address, as in a pivot table. No message or note has such a name."""
+    return "." in name.partition("@")[2]
+
+
+_KIND_NAMES: Final = {
+    "e-mail addresses": ("email address", "email addresses"),
+    "telephone numbers": ("phone number", "phone numbers"),
+    "IBANs": ("IBAN", "IBANs"),
+    "card numbers": ("card number", "card numbers"),
+}
+"""The singular and plural display names of each `ContactKind`, whose values are part of the node's API."""
+
+
+def columns_in_words(names: Sequence[str]) -> str:
+    shown = [name if name.isprintable() else repr(name) for name in names if not may_be_value(name)]
+    if names and not shown:
+        count = "1 column" if len(names) == 1 else f"{len(names)} columns"
+        return f"{count} named like an email address"
+    more = len(names) - len(shown[:COLUMNS_NAMED_MAX])
+    return ", ".join([*shown[:COLUMNS_NAMED_MAX], *([f"{more} more"] if more else [])])
+
+
+def undecided_among(withheld: Sequence[str], permitted: PermittedOutput) -> list[str]:
+    """The columns that were withheld only because nobody has listed them."""
+    export = permitted.export
+    if export is None or not export.has_list:
+        return []
+    decided = set(names_among(withheld, export.withhold))
+    return [name for name in withheld if name not in decided]
+
+
+def require_list(permitted: PermittedOutput, names: Sequence[str] = ()) -> None:
+    """Raise `UnwritableError` if an export stores nothing until somebody has listed its columns."""
+    export = permitted.export
+    if export is None:
+        return
+    label = "" if all(map(may_be_value, names)) else "the columns "
+    has = f" It has {label}{columns_in_words(names)}." if names else ""
+    if export.kind == "unplaced":
+        text = f"The asset appears to be an export, but no policy entry says whether it is one.{has}"
+        cure = 'or add a policy entry for it with data_class = "internal" or "outgoing".'
+        raise unwritable("export_unplaced", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
+    if export.kind == "unlisted" and export.withhold and not undecided_among(names, permitted):
+        text = (
+            f"The asset is a closed export, and the policy withholds all of its columns.{has}"
+            f" {as_sentence(ALL_WITHHELD_FIX)}"
+        )
+        raise unwritable("export_unlisted", text, asset=permitted.asset)
+    if export.kind == "unlisted":
+        text = f"The asset is a closed export, but it has no allowlist of columns that may be exported.{has}"
+        cure = "or add `keep = [...]` to its policy entry and publish the policy."
+        if export.review != REVIEW:
+            cure += (
+                " The allowlist takes effect once your partners have signed it. To check its status, run"
+                " `comity coalition proposals`."
+            )
+        raise unwritable("export_unlisted", f"{text} Run `{export.review}`, {cure}", asset=permitted.asset)
+
+
+def require_decided(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` as `require_list`, or if a table has a kept column that is personal."""
+    require_list(permitted, names)
+    _require_no_values_as_names(names, permitted)
+    origins = permitted.export.personal if permitted.export is not None else {}
+    reasons: dict[str, str] = {}
+    for listed, origin in origins.items():
+        why = (
+            f"inherits the class `personal` from {assets_as_written(origin)}"
+            if origin
+            else "has the class `personal`"
+        )
+        reasons |= dict.fromkeys(names_among(names, [listed]), why)
+    if reasons:
+        hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW}` also suggests."
+        raise personal_kept(reasons, permitted, hint if any(map(is_flag_name, reasons)) else "")
+
+
+def personal_kept(
+    reasons: Mapping[str, str],
+    permitted: PermittedOutput,
+    more: str = "",
+    *,
+    always_searched: Sequence[str] = (),
+) -> UnwritableError:
+    """Build the error for kept personal columns.
+
+    Args:
+        reasons: a phrase for each column.
+        always_searched: the columns for which `plain` would not help.
+    """
+    from comity.protocol.serialization.toml_values import quote
+
+    names = list(reasons)[:COLUMNS_NAMED_MAX]
+    stated = "; ".join(f"column `{name}` {reasons[name]}" for name in names)
+    listed = f"[{', '.join(map(quote, names))}]"
+    fixes = f"`keep_personal = {listed}` if the personal data may be exported"
+    if plain := [quote(name) for name in names if name not in always_searched]:
+        fixes += f", or `plain = [{', '.join(plain)}]` if the data is not personal"
+    else:
+        fixes = f"or {fixes}"
+    problem = f"The export's allowlist includes personal data: {stated}."
+    text = (
+        f"Remove {'the column' if len(names) == 1 else 'these columns'} from `keep`, or add one of the"
+        f" following to the policy entry for {name_of(permitted)}:"
+        f" `mask = {listed}` (or `pseudonymize` or `generalize`) to replace the values, {fixes}.{more} If the"
+        " entry already has that setting, extend it instead of adding it again. If `mask` is a table, add"
+        f' `{quote(names[0])} = "hidden"` inside its braces. Then run `comity policy publish`.'
+    )
+    if permitted.export is not None:
+        for coalition in permitted.export.shared_in:
+            text += (
+                f" The policy of {coalition} needs the same change, so also run `comity policy publish"
+                f" --coalition {coalition}`."
+            )
+    columns = next(for_columns({}, names), None) or {}
+    return unwritable("personal_kept", problem, text, asset=permitted.asset, **columns)
+
+
+def columns_to_search(names: Iterable[str], permitted: PermittedOutput) -> list[str]:
+    """The columns of an export whose values are searched. A mask or a pseudonym leaves nothing to find."""
+    export = permitted.export
+    if export is None or not export.is_searched:
+        return []
+    allowed = permitted.allowed(names)
+    changes = changes_of_columns(allowed, permitted)
+    skipped = {change.column for change in changes if change.code not in (COARSER, *CONDITIONS)}
+    skipped.update(names_among(allowed, export.unsearched))
+    return [name for name in allowed if name not in skipped]
+
+
+def harmless_in(permitted: PermittedOutput) -> list[str]:
+    return permitted.export.harmless if permitted.export is not None else []
+
+
+def require_no_findings(findings: Findings, permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if the search has found a value. That makes its column personal."""
+    if not findings:
+        return
+
+    def counted(kind: str, count: int) -> str:
+        singular, plural = _KIND_NAMES[kind]
+        if count == 1:
+            return f"1 {singular}"
+        return f"{'at least ' if count >= FINDINGS_MAX else ''}{count:,} {plural}"
+
+    reasons = {
+        name: f"contains {' and '.join(counted(kind, count) for kind, count in kinds.items())}"
+        for name, kinds in findings.items()
+    }
+    hint = ' To exempt individual values, use `harmless = ["VALUE"]`.'
+    if flags := list(filter(is_flag_name, reasons)):
+        hint += (
+            " A column whose name looks like a flag is scanned even if it is listed under `plain`, so"
+            " rename it or use `keep_personal`."
+        )
+    raise personal_kept(reasons, permitted, hint, always_searched=flags)
+
+
+def _require_no_values_as_names(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if an export with `keep = ["*"]` has addresses or numbers as the names of columns."""
+    if permitted.export is None or permitted.export.kind != "any":
+        return
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.contact_values import ContactSearch
+
+    search = ContactSearch(harmless_in(permitted))
+    search.add(pa.array(permitted.allowed(names), pa.large_string()))
+    if kind := next(iter(search.findings()), None):
+        text = (
+            f"The table's column names contain {_KIND_NAMES[kind][1]}, which can happen when a table is"
+            " pivoted on those values. Pivot on a different column."
+        )
+        raise unwritable("personal_kept", text, asset=permitted.asset)
+
+
+class TableSearch:
+    """The search of some columns of an export, batch by batch."""
+
+    def __init__(self, names: Iterable[str], permitted: PermittedOutput) -> None:
+        from comity.steps.tables.contact_values import ContactSearch
+
+        self.names, self._permitted = columns_to_search(names, permitted), permitted
+        self._searches = {name: ContactSearch(harmless_in(permitted)) for name in self.names}
+
+    def add(self, table: Table) -> None:
+        for name in self.names:
+            # The parts of a store may differ in their columns.
+            if name in table.column_names:
+                self._searches[name].add(table.column(name))
+
+    def findings(self) -> Findings:
+        return {name: kinds for name in self.names if (kinds := self._searches[name].findings())}
+
+    def require_clean(self) -> None:
+        require_no_findings(self.findings(), self._permitted)

@@ -1,0 +1,290 @@
+"""Parses a permit's obligations, such as `min_group_rows` and `min_count`, and refuses those that a step cannot meet.
+
+Importing this module imports no table library.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.protocol.decision_inputs.value_obligations import (
+    CLASS_KEYS,
+    CONDITIONS,
+    REPLACEMENTS,
+    VALUE_OBLIGATIONS,
+    Change,
+    changes_of,
+    columns_of,
+)
+from comity.protocol.errors import DecodeError
+from comity.steps.tables.formats import UnwritableError, as_sentence, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
+
+NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
+NAMED_MAX: Final = 8
+"""Most columns that an error names."""
+
+PASSES_MAX: Final = 64
+"""Most passes over the groups. Removing a group of one column can make a group of another column too small."""
+
+MIN_GROUP_ROWS: Final = "min_group_rows"
+"""Obligation: every group of rows with equal `column` or `columns` has at least `rows` rows, or so many persons."""
+MIN_COUNT: Final = "min_count"
+"""Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
+_LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
+"""The parameter of each obligation that is a number."""
+_PERSONS: Final = f"comity_{secrets.token_hex(8)}"
+"""Begins the names of the columns that tell persons apart while they are counted. No table has such a name."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestrictedTable:
+    """The table that may be written, and the columns and rows that were removed from it.
+
+    Attributes:
+        withheld: each row is counted once, for the first obligation that removes it.
+        value: the table in the class of the given value, if that was asked for. If nothing was to do, it is that value.
+    """
+
+    table: Table
+    columns_withheld: tuple[str, ...]
+    withheld: tuple[WithheldForm, ...]
+    value: Any = None
+
+    @property
+    def rows_withheld(self) -> int:
+        return sum(report.rows for report in self.withheld)
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class CountObligation:
+    """An obligation about groups or counts, `min_group_rows` or `min_count`, with valid parameters.
+
+    Attributes:
+        distinct: the column that names the person of each row; empty if rows are counted.
+        further: the columns that form the groups together with `column`.
+    """
+
+    code: str
+    column: str
+    least: int
+    distinct: str = ""
+    further: tuple[str, ...] = ()
+
+    @property
+    def grouping(self) -> tuple[str, ...]:
+        return (self.column, *self.further)
+
+    def grouped_by(self, columns: Iterable[str]) -> CountObligation:
+        first, *further = dict.fromkeys(columns)
+        return replace(self, column=first, further=tuple(further))
+
+    def within(self, names: Collection[str]) -> CountObligation | None:
+        """The obligation that follows for a table with only some columns: its groups are unions of the real groups."""
+        shown = [name for name in self.grouping if name in names]
+        return self.grouped_by(shown) if shown else None
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns that it reads."""
+        return [*self.grouping, self.distinct] if self.distinct else [*self.grouping]
+
+
+def person_columns(obligations: Iterable[CountObligation]) -> dict[str, str]:
+    """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
+    names = sorted({obliged.distinct for obliged in obligations if obliged.distinct})
+    return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
+
+
+def withholds(permitted: PermittedOutput) -> bool:
+    """Whether a permit withholds anything that was asked for."""
+    if is_unseen(permitted):
+        return False
+    return permitted.mode != "execute" or bool(permitted.obligations) or not permitted.all_columns
+
+
+def is_unseen(permitted: PermittedOutput) -> bool:
+    """Whether an export is made only from closed exports, and Comity does not look at what it sends."""
+    return permitted.export is not None and permitted.export.is_unseen
+
+
+def needs_adapter(permitted: PermittedOutput) -> bool:
+    """Whether only an engine that can restrict serves a permit. A table may have only listed columns by itself."""
+    return bool(permitted.obligations) if permitted.has_list else withholds(permitted)
+
+
+def changes_values(permitted: PermittedOutput) -> bool:
+    """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
+    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+
+
+def replaces_class(permitted: PermittedOutput) -> bool:
+    """Whether a permit replaces all columns of a class, whichever a table has."""
+    return any(term.code in REPLACEMENTS and CLASS_KEYS in term.parameters for term in permitted.obligations)
+
+
+def counts_persons(permitted: PermittedOutput) -> bool:
+    """Whether a permit has an obligation about groups that counts persons."""
+    return any("distinct" in term.parameters for term in permitted.obligations)
+
+
+def limits(permitted: PermittedOutput) -> bool:
+    """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
+    return withholds(permitted) or bool(permitted.columns) or is_searched(permitted)
+
+
+def is_searched(permitted: PermittedOutput) -> bool:
+    """Whether the kept text of an output is searched for addresses and numbers."""
+    return permitted.export is not None and permitted.export.is_searched
+
+
+def keeps(permitted: PermittedOutput, column: str) -> bool:
+    """Whether a permit allows the column that an obligation names, in any letter case."""
+    listed = (name for name in permitted.columns if name.casefold() == column.casefold())
+    return bool(permitted.allowed([column, *listed]))
+
+
+def withheld_groups(permitted: PermittedOutput) -> list[CountObligation]:
+    """The obligations about groups and counts that no result can show, each with the column that is the reason.
+
+    The permit withholds that column, or replaces the persons in it.
+    """
+    terms = permitted.obligations if counts_persons(permitted) else ()
+    persons = person_columns(count_obligations(terms))
+    replaced = {
+        change.column.casefold() for change in changes_in(terms, persons) if change.code not in CONDITIONS
+    }
+    hidden: list[CountObligation] = []
+    for obliged in count_obligations(permitted.obligations):
+        for name in obliged.columns:
+            is_withheld = not keeps(permitted, name)
+            if is_withheld or (name == obliged.distinct and name.casefold() in replaced):
+                hidden.append(obliged.grouped_by([name]))
+    return hidden
+
+
+def as_met(permitted: PermittedOutput) -> PermittedOutput:
+    """The permit for a table that meets its obligations already. It still counts as one that withholds something."""
+    return replace(permitted, mode="restrict", obligations=[]) if permitted.obligations else permitted
+
+
+def require_met_by_work(permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if a table that the work writes by itself could not show that it meets a permit.
+
+    That is so if the permit replaces values, has a condition on rows, or groups or counts by a withheld column.
+    """
+    if changes_values(permitted):
+        why = (
+            f"The permit for {permitted.asset} masks values or filters rows, which only Comity can do, so"
+            " the step cannot write the table directly."
+        )
+        raise unwritable(NOT_ENFORCEABLE, why, asset=permitted.asset)
+    if hidden := withheld_groups(permitted):
+        column = hidden[0].column
+        why = (
+            f"The permit filters rows on column {column!r} and also withholds that column, so Comity cannot"
+            " verify that those rows were removed. Include the column in the returned table, or remove"
+            ' `beyond_permit = "discard"`.'
+        )
+        raise unwritable("obligation_column_missing", why, column=column)
+
+
+def require_alike(permitted: Sequence[PermittedOutput]) -> None:
+    """Raise `UnwritableError` if several partitions of one table differ in mode or columns, or have any obligation."""
+    restrictions = {
+        (output.mode, tuple(output.columns), output.all_columns, output.withheld_keys) for output in permitted
+    }
+    if len(permitted) <= 1:
+        return
+    differs_by_partition = len(restrictions) > 1
+    if differs_by_partition or any(output.obligations for output in permitted):
+        message = "The permit restricts partitions individually. Materialize one partition at a time."
+        raise unwritable("partitions_not_mapped", message)
+
+
+def changes_in(terms: Iterable[TermForm], names: Collection[str] = ()) -> list[Change]:
+    """The conditions and replacements among the obligations of a permit. A class is looked up only among `names`.
+
+    Raises:
+        UnwritableError: `obligation_invalid`.
+    """
+    try:
+        return changes_of(((term.code, term.parameters) for term in terms), names)
+    except DecodeError as exc:
+        raise unwritable("obligation_invalid", str(exc)) from exc
+
+
+def require_known(obligations: Iterable[TermForm]) -> None:
+    """Raise `UnwritableError` if an obligation is unknown to this release, or has invalid parameters."""
+    terms = list(obligations)
+    count_obligations(terms)
+    changes_in(terms)
+
+
+def count_obligations(terms: Iterable[TermForm]) -> list[CountObligation]:
+    """A permit's obligations about groups and counts, reduced to the `strictest`. Raises as `require_known`."""
+    return strictest(_parse_count_obligation(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+
+
+def strictest(obligations: Iterable[CountObligation]) -> list[CountObligation]:
+    """The obligation with the largest number, among those for the same columns."""
+    largest = {(obliged.code, obliged.grouping, obliged.distinct): obliged for obliged in sorted(obligations)}
+    return sorted(largest.values())
+
+
+def _parse_count_obligation(term: TermForm) -> CountObligation:
+    least_key = _LEAST.get(term.code)
+    if least_key is None:
+        raise unwritable(
+            "obligation_unknown",
+            f"The permit requires {term.code}, which this version of Comity does not support.",
+            obligation=term.code,
+        )
+    column_key = "columns" if term.code == MIN_GROUP_ROWS and "columns" in term.parameters else "column"
+    column, least = term.parameters.get(column_key), term.parameters.get(least_key)
+    distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
+    expected_keys = {column_key, least_key, "distinct"} if distinct else {column_key, least_key}
+    if set(term.parameters) != expected_keys or not isinstance(column, str) or not isinstance(distinct, str):
+        raise unwritable(
+            "obligation_invalid",
+            f"Invalid obligation in the permit: {term.code} requires a column and `{least_key}`.",
+        )
+    if not isinstance(least, int) or isinstance(least, bool) or least < 1:
+        raise unwritable(
+            "obligation_invalid",
+            f"{term.code} requires `{least_key}` to be an integer of at least 1, got {least!r}.",
+        )
+    if column_key == "columns" and not all(column.split("|")):
+        raise unwritable(
+            "obligation_invalid", f"{term.code} has an empty name in `columns`. Correct the rule."
+        )
+    return CountObligation(term.code, column, least, distinct).grouped_by(columns_of(term.parameters))
+
+
+def too_many_passes() -> UnwritableError:
+    """The error for groups that still lose rows after `PASSES_MAX` passes."""
+    return unwritable(
+        "obligation_unmet",
+        "The permit's obligations were still removing rows after the maximum number of passes.",
+    )
+
+
+def no_numbers(column: str) -> UnwritableError:
+    """The error for a column of counts with other values."""
+    return unwritable(
+        "obligation_column_invalid",
+        f"Column {column!r} contains non-numeric values, so the permit's minimum group size cannot be"
+        " checked. Convert it to a numeric column.",
+    )
+
+
+def unfit(change: Change, why: str) -> UnwritableError:
+    """The error for a column that cannot be changed."""
+    problem = f"The permit requires {change.code} on column {change.column!r}, but {as_sentence(why)}"
+    return unwritable("obligation_column_invalid", problem, column=change.column)

@@ -1,0 +1,563 @@
+"""Applies a permit to a table in memory: drops withheld columns, small groups, low counts and unused categories.
+
+No byte of what is left carries withheld data: schema metadata does not, and neither do the unused values of a
+dictionary. A large table is restricted batch by batch. Obligations about groups need the size of each group before the
+first row is written. So the columns that they refer to are read before the table is. Importing this module imports
+pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import Any, Final, cast
+
+import numpy as np
+
+from comity.node.client import PermittedOutput, WithheldForm
+from comity.protocol.decision_inputs.value_obligations import CONDITIONS
+from comity.steps.enforcement import original_types
+from comity.steps.enforcement.column_names import (
+    changes_of_columns,
+    groups_for,
+    replaced_names,
+    require_columns,
+)
+from comity.steps.enforcement.empty_exports import restrict_blank
+from comity.steps.enforcement.export_checks import TableSearch, require_decided
+from comity.steps.enforcement.frame_labels import require_permitted_labels
+from comity.steps.enforcement.masking import BatchMasker
+from comity.steps.enforcement.nested_fields import require_flat
+from comity.steps.enforcement.obligations import (
+    MIN_COUNT,
+    MIN_GROUP_ROWS,
+    PASSES_MAX,
+    CountObligation,
+    is_searched,
+    no_numbers,
+    person_columns,
+    replaces_class,
+    too_many_passes,
+    withholds,
+)
+from comity.steps.enforcement.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    check_names,
+    column_names,
+    is_query,
+    pa,
+    pc,
+    pd,
+    shows_no_value,
+)
+from comity.steps.tables.batches import Batches, first_batches, source_of
+from comity.steps.tables.duckdb_types import marks_in
+from comity.steps.tables.formats import unwritable
+from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
+from comity.steps.tables.leaves import leaf_types, mapped
+from comity.steps.tables.pandas_types import TEXTS, decoded, without_attributes
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+from comity.steps.tables.parquet_types import is_interval, is_plain_extension, split_values, unify_categories
+from comity.steps.tables.table_inspection import columns_in
+
+GROUPS_TOGETHER: Final = 1_048_576
+"""Groups of single batches that are held at least, before they are added up."""
+VALUES_MAX: Final = 10_000
+"""Most values that the report of one obligation names. The report stays in the node's own store."""
+
+
+def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> RestrictedTable:
+    """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
+
+    The result is a table of Arrow. A large one comes in batches, if its value can give batches.
+    Row filters see the original values. Then values are replaced, low counts and small groups are removed, and last the
+    withheld columns are dropped. So groups are formed by the replaced values.
+
+    Args:
+        keeps_class: give `RestrictedTable.value` the Python class of `value`. Plain rows then count as a table, too.
+
+    Raises:
+        UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
+            left, a column nests fields that the permit cannot name, or the result cannot keep its class.
+    """
+    if (blank := restrict_blank(value, permitted)) is not None:
+        return blank
+    if keeps_class:
+        return _restricted_in_class(value, permitted)
+    if isinstance(value, ParquetTable):
+        value = value.whole() if isinstance(value.file, bytes) else reader_of(value)
+    source = source_of(value)
+    if source is None:
+        return _restricted_whole(value, permitted)
+    first, rest = first_batches(source.read(None))
+    if rest is None:
+        # The table is below `LARGE_BYTES`, so `first` has all rows. Do not run a query a second time.
+        reads_once = is_query(value) or not source.again
+        return _restricted_whole(pa.concat_tables(first) if reads_once and first else value, permitted)
+    require_decided(first[0].column_names, permitted)
+    obligations = groups_for(first[0].column_names, permitted)
+    masker = BatchMasker(permitted, first[0].column_names, obligations)
+    group_columns = {name for obliged in obligations for name in obliged.columns}
+    columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
+    layout = read_layout(first[0].schema)
+    has_new_layout = layout is not None and not layout.is_stored
+    has_ordered_column = any(map(_is_ordered, first[0].schema))
+    if has_ordered_column or has_new_layout or (columns_to_count and not source.again):
+        # Ordered categories and index labels are only known from all rows, and a reader gives its rows once.
+        return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
+    if not columns_to_count:
+        return _restricted_in_batches(map(masker, chain(first, rest)), permitted, Groups([]))
+    require_columns(first[0].column_names, obligations)
+    del first, rest
+    # The result reports the rows that filters, then group minimums, remove. Only this first pass counts for the report.
+    groups = counted(map(masker, source.read(columns_to_count)), obligations)
+    groups.withheld[:0] = masker.withheld
+    return _restricted_in_batches(map(masker, source.read(None)), permitted, groups)
+
+
+@shows_no_value
+def _restricted_whole(value: object, permitted: PermittedOutput) -> RestrictedTable:
+    """Filter rows, replace values, remove low counts and small groups, then drop the withheld columns they may use."""
+    dropped = list[str]()
+    if isinstance(value, pd.DataFrame):
+        value, layout = flatten_frame(value)
+        names = list(cast("Any", value).columns)
+    else:
+        value = arrow_table(value)
+        layout, names = read_layout(cast("Any", value).schema), column_names(value)
+    check_names(names, recorded=False)
+    require_decided(names, permitted)
+    require_permitted_labels(value, layout, permitted)
+    if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
+        # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
+        frame: Any = value
+        changes = changes_of_columns(names, permitted)
+        wanted = {change.column for change in changes if change.code in CONDITIONS}
+        wanted.update(permitted.allowed(names))
+        wanted.update(name for obliged in groups_for(names, permitted) for name in obliged.columns)
+        dropped = [name for name in names if name not in wanted]
+        value = frame.drop(columns=dropped)
+    table = with_layout(arrow_table(value), layout)
+    obligations = groups_for(table.column_names, permitted)
+    require_columns(table.column_names, obligations)
+    masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
+    table = masker(table)
+    groups = counted([table], obligations)
+    table, removed = _within_columns(groups.without_persons(groups.kept(table)), permitted, dropped=dropped)
+    check_names(table.column_names)
+    search = TableSearch(table.column_names, permitted)
+    search.add(table)
+    search.require_clean()
+    return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
+
+
+@shows_no_value
+def _restricted_in_class(value: object, permitted: PermittedOutput) -> RestrictedTable:
+    """Restrict a value and keep its Python class. Without obligations and withheld columns, it is returned as it is."""
+    names = (columns_in(value) if permitted.columns or permitted.has_list else None) or []
+    beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
+    if not beyond and not withholds(permitted):
+        return RestrictedTable(None, (), (), value)
+    require_decided(names, permitted)
+    if not original_types.can_keep(type(value), permitted):
+        return RestrictedTable(
+            None, tuple(beyond), (), original_types.plain_rows(value, permitted, names, beyond)
+        )
+    whole, numbered = original_types.as_whole(value, permitted)
+    kept = _restricted_whole(whole, numbered)
+    return replace(kept, value=original_types.in_class_of(value, whole, kept.table, permitted))
+
+
+def _is_ordered(column: Any) -> bool:
+    return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
+
+
+def _restricted_in_batches(
+    tables: Iterable[Table], permitted: PermittedOutput, groups: Groups
+) -> RestrictedTable:
+    """Restrict batches while the caller reads them. `groups` was counted in an earlier read.
+
+    The source may have changed since, so the kept rows are counted again. A small group raises after the last batch,
+    and so does a value that an export's kept text must not have.
+    """
+    rest = iter(tables)
+    head = next(rest)
+    example, removed = _within_columns(groups.without_persons(head.slice(0, 0)), permitted)
+    check_names(example.column_names)
+
+    def permitted_batches() -> Iterator[Table]:
+        recount, search = Groups(groups.obligations), TableSearch(example.column_names, permitted)
+        for table in chain([head], rest):
+            kept = groups.kept(table)
+            recount.add(kept)
+            kept, _ = _within_columns(groups.without_persons(kept), permitted)
+            search.add(kept)
+            yield kept
+        search.require_clean()
+        recount.settle()
+        if recount.withheld:
+            raise unwritable(
+                "staged_rows_not_permitted",
+                "The table returned different rows when it was read a second time, so its group sizes"
+                " cannot be verified against the permit's minimum. Collect it into memory before returning"
+                " it.",
+            )
+
+    return RestrictedTable(
+        Batches(example.schema, permitted_batches()), tuple(sorted(removed)), tuple(groups.withheld)
+    )
+
+
+def _within_columns(
+    table: Table, permitted: PermittedOutput, *, dropped: Sequence[str] = ()
+) -> tuple[Table, list[str]]:
+    """The permitted columns of a table, without unused values, and the names of the others.
+
+    Raises `UnwritableError` if no column is permitted, or if a column could hide data that the permit withholds. Such a
+    column has nested fields, an extension type, a nested dictionary, or JSON with a withheld or replaced name as a key.
+    `dropped` has the columns that were withheld before.
+    """
+    removed: list[str] = []
+    if permitted.columns or not permitted.all_columns:
+        names = permitted.allowed(table.column_names)
+        removed = [name for name in table.column_names if name not in names]
+        if not names:
+            raise unwritable(
+                "columns_none_permitted", "The permit does not allow any of the table's columns."
+            )
+        table = table.select(names)
+        require_flat(_columns_with_fields(table, [*dropped, *removed]), permitted)
+    if replaces_class(permitted):
+        replaced = replaced_names(table.column_names, permitted)
+        require_flat(_columns_with_fields(table, sorted(replaced)), permitted)
+    if permitted.mode == "restrict" or permitted.obligations or dropped or removed:
+        table = without_attributes(_without_unused_values(table))
+    elif is_searched(permitted):
+        table = without_unsearched_values(table)
+    return table, removed
+
+
+def without_unsearched_values(table: Table) -> Table:
+    """Remove unused categories and free-form metadata, because the PII search reads only the values in rows."""
+    for position, field in enumerate(table.schema):
+        if pa.types.is_dictionary(field.type):
+            table = table.set_column(position, field, _compacted(table.column(position)))
+        elif any(map(pa.types.is_dictionary, leaf_types(field.type))):
+            table = table.set_column(position, field.name, mapped(table.column(position), _compact_leaf))
+    return without_attributes(table)
+
+
+def _compact_leaf(array: Any, _: int) -> Any:
+    return _compacted(pa.chunked_array([array])) if pa.types.is_dictionary(array.type) else array
+
+
+def counted(tables: Iterable[Table], obligations: Sequence[CountObligation]) -> Groups:
+    """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
+    groups = Groups(obligations)
+    for table in tables:
+        groups.add(table)
+    groups.settle()
+    return groups
+
+
+class Groups:
+    """The rows of each group of a table, and the groups that may stay. A large table comes in several batches.
+
+    Attributes:
+        withheld: a report of the rows that each obligation removes.
+    """
+
+    def __init__(self, obligations: Sequence[CountObligation]) -> None:
+        self.obligations = obligations
+        self.withheld: list[WithheldForm] = []
+        self._low: dict[str, WithheldForm] = {}
+        self._counts: list[Table] = []
+        self._counted_max = GROUPS_TOGETHER
+        self._persons = list(person_columns(obligations).values())
+        # By column, the values whose rows stay. A column of which all rows stay is missing.
+        self._allowed: dict[str, Any] = {}
+        # By several columns, the combinations of these values whose rows stay.
+        self._combinations: dict[tuple[str, ...], Any] = {}
+
+    @shows_no_value
+    def add(self, table: Table) -> None:
+        """Count the rows of a batch."""
+        for obliged in self._obligations_with(MIN_COUNT):
+            low, low_numbers = _too_low(table, obliged)
+            if low.any():
+                before = self._low.get(obliged.column, WithheldForm(MIN_COUNT, obliged.column, 0, []))
+                names = sorted({*before.values, *low_numbers})[:VALUES_MAX]
+                rows = before.rows + int(low.sum())
+                self._low[obliged.column] = WithheldForm(MIN_COUNT, obliged.column, rows, names)
+                table = table.filter(pa.array(~low))
+        columns = self._columns
+        if not columns:
+            return
+        values = [_group_values(table.column(column)) for column in (*columns, *self._persons)]
+        ones = pa.array(np.ones(table.num_rows, dtype="int64"))
+        names = list(map(str, range(len(values) + 1)))
+        self._counts.append(_summed(pa.table([*values, ones], names=names)))
+        if sum(counts.num_rows for counts in self._counts) > self._counted_max:
+            self._counts = [_summed(pa.concat_tables(self._counts))]
+            self._counted_max = GROUPS_TOGETHER + 2 * self._counts[0].num_rows
+
+    @shows_no_value
+    def settle(self) -> None:
+        """Decide which groups may stay, when all rows are counted.
+
+        A group needs its minimum of rows or persons, also after other small groups are gone. Rows that lack a grouping
+        value never stay.
+        """
+        self.withheld = list(self._low.values())
+        if not self._counts:
+            return
+        table = self._counts[0] if len(self._counts) == 1 else _summed(pa.concat_tables(self._counts))
+        table = table.rename_columns([*self._columns, *self._persons, ""])
+        kept = np.ones(table.num_rows, dtype=bool)
+        rows = table.column(table.num_columns - 1).to_numpy()
+        self.withheld += _keep_large_groups(table, self.obligations, kept, rows)
+        if not kept.all():
+            stay = table.filter(pa.array(kept))
+            self._allowed = {column: pc.unique(stay.column(column)) for column in self._columns}
+            groupings = (
+                obliged.grouping for obliged in self.obligations if obliged.further and stay.num_rows
+            )
+            self._combinations = {
+                columns: pc.unique(self._combination_keys(stay, columns)) for columns in groupings
+            }
+
+    @shows_no_value
+    def kept(self, table: Table) -> Table:
+        """The rows of a batch that may stay."""
+        for obliged in self._obligations_with(MIN_COUNT):
+            low, _ = _too_low(table, obliged)
+            table = table.filter(pa.array(~low)) if low.any() else table
+        for column, values in self._allowed.items():
+            table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
+        for columns, values in self._combinations.items():
+            table = table.filter(pc.is_in(self._combination_keys(table, columns), value_set=values))
+        return table
+
+    def _combination_keys(self, table: Table, columns: Sequence[str]) -> Any:
+        """A text for each row's values in some columns, from their places among the values that stay."""
+        places = (pc.index_in(_group_values(table.column(name)), self._allowed[name]) for name in columns)
+        return pc.binary_join_element_wise(*(place.cast(pa.string()) for place in places), " ")
+
+    def without_persons(self, table: Table) -> Table:
+        """A batch without the columns of `with_persons`."""
+        return table.drop_columns(self._persons) if self._persons else table
+
+    @property
+    def _columns(self) -> list[str]:
+        return sorted(
+            {name for obliged in self._obligations_with(MIN_GROUP_ROWS) for name in obliged.grouping}
+        )
+
+    def _obligations_with(self, code: str) -> list[CountObligation]:
+        return [obliged for obliged in self.obligations if obliged.code == code]
+
+
+def _summed(table: Table) -> Table:
+    """The rows of each group: the last column of the table is added up by all others."""
+    *keys, rows = table.column_names
+    try:
+        sums = table.group_by(keys).aggregate([(rows, "sum")])
+    except pa.ArrowException:
+        kinds = ", ".join(str(table.schema.field(key).type) for key in keys)
+        text = f"Cannot group rows by columns of these types: {kinds}."
+        raise unwritable("obligation_column_invalid", text) from None
+    return sums.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
+
+
+def _too_low(table: Table, obliged: CountObligation) -> tuple[Any, list[str]]:
+    """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
+    numbers = numbers_in(table.column(obliged.column), obliged.column)
+    low = ~(numbers >= obliged.least)
+    return low, sorted({_label(value) for value in numbers[low].tolist()})[:VALUES_MAX]
+
+
+def _keep_large_groups(
+    table: Table, obligations: Sequence[CountObligation], kept: Any, rows: Any
+) -> list[WithheldForm]:
+    """Clear the rows of small groups in a mask, and report them.
+
+    A group needs `least` rows or, with `distinct`, persons. A row that lacks a grouping value is always removed.
+    A removal may make another group too small, so passes repeat. If `PASSES_MAX` do not suffice, the table is refused.
+    `rows` says how many rows each row of the table stands for.
+    """
+    minimums = [obliged for obliged in obligations if obliged.code == MIN_GROUP_ROWS]
+    groups = {obliged.grouping: _group_codes(table, obliged.grouping) for obliged in minimums}
+    persons = {name: _value_codes(table.column(ids))[0] for name, ids in person_columns(minimums).items()}
+    withheld: dict[tuple[str, ...], Any] = {columns: np.zeros_like(kept) for columns in groups}
+    for _ in range(PASSES_MAX):
+        before = int(kept.sum())
+        for obliged in minimums:
+            codes, values = groups[obliged.grouping]
+            countable = kept & (codes >= 0)
+            if obliged.distinct:
+                countable &= persons[obliged.distinct] >= 0
+                # Each pair of a group and a person becomes one number, so that a person counts once in a group.
+                pairs = pc.unique(
+                    pa.array(codes[countable] * len(kept) + persons[obliged.distinct][countable])
+                ).to_numpy()
+                counts = np.bincount(pairs // (len(kept) or 1), minlength=len(values) or 1)
+            else:
+                counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
+            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < obliged.least))
+            withheld[obliged.grouping] |= small
+            kept &= ~small
+        if int(kept.sum()) == before:
+            break
+    else:
+        raise too_many_passes()
+    reports: list[WithheldForm] = []
+    for columns, (codes, values) in groups.items():
+        removed = withheld[columns]
+        if removed.any():
+            labels = _group_labels(codes[removed], values)
+            reports.append(WithheldForm(MIN_GROUP_ROWS, ", ".join(columns), int(rows[removed].sum()), labels))
+    return reports
+
+
+def numbers_in(column: Any, name: str) -> Any:
+    """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
+    try:
+        return decoded(column).combine_chunks().cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    except pa.ArrowException:
+        raise no_numbers(name) from None
+
+
+def _group_codes(table: Table, columns: Sequence[str]) -> tuple[Any, list[str]]:
+    """The groups by some columns: the index of each row's group, -1 if a value is missing, and the groups' values."""
+    codes, values = _value_codes(table.column(columns[-1]))
+    texts = [_label(value) for value in values.to_pylist()]
+    if len(columns) == 1:
+        return codes, texts
+    outer, labels = _group_codes(table, columns[:-1])
+    pairs = pa.array(outer * len(texts) + codes, mask=(outer < 0) | (codes < 0))
+    codes, values = _value_codes(pa.chunked_array([pairs]))
+    return codes, [
+        f"{labels[pair // len(texts)]} / {texts[pair % len(texts)]}" for pair in values.to_pylist()
+    ]
+
+
+def _value_codes(column: Any) -> tuple[Any, Any]:
+    """The index of each row's value, -1 for none, and the values in an array."""
+    array = _group_values(column).combine_chunks()
+    if pa.types.is_null(array.type):
+        return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, pa.nulls(0)
+    try:
+        encoded = array.dictionary_encode()
+    except pa.ArrowException:
+        raise unwritable(
+            "obligation_column_invalid", f"Cannot group rows by a column of type {array.type}."
+        ) from None
+    return encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64"), encoded.dictionary
+
+
+def _group_values(column: Any) -> Any:
+    """The values by which rows are grouped. A row without a value is in no group."""
+    column = decoded(column)
+    if is_plain_extension(column.type):
+        # Arrow cannot group by extension types.
+        parts = split_values(pa.concat_arrays(column.chunks or [pa.nulls(0, column.type)]))
+        if is_interval(column.type):
+            parts = [pc.binary_join_element_wise(*(end.cast(pa.string()) for end in parts), " to ")]
+        return pa.chunked_array(parts)
+    if pa.types.is_floating(column.type):
+        # NaN counts as a missing value: it equals nothing, so it forms no group.
+        column = pc.if_else(pc.is_nan(column), None, column)
+    return column
+
+
+def _group_labels(codes: Any, values: list[str]) -> list[str]:
+    names: set[str] = {values[code] if code >= 0 else "null" for code in codes.tolist()}
+    return sorted(names)[:VALUES_MAX]
+
+
+def _label(value: object) -> str:
+    """A value for people: a whole number has no fraction, although missing values made it a float."""
+    if isinstance(value, float) and math.isnan(value):
+        return "null"
+    return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
+
+
+def _without_unused_values(table: Table) -> Table:
+    """Drop unused dictionary values, which may be withheld. Refuse unknown extensions and nested dictionaries."""
+    for position, field in enumerate(table.schema):
+        if _nests(
+            field.type, lambda kind: isinstance(kind, pa.BaseExtensionType) and not is_plain_extension(kind)
+        ):
+            # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
+            raise unwritable(
+                "column_not_restrictable",
+                f"Column {field.name!r} has an extension type, which may contain withheld values. Cast it to"
+                " a primitive type.",
+                column=field.name,
+            )
+        if pa.types.is_dictionary(field.type) and not _nests(field.type.value_type, pa.types.is_dictionary):
+            column = _compacted(table.column(position))
+            table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
+        elif _nests(field.type, pa.types.is_dictionary):
+            raise unwritable(
+                "column_not_restrictable",
+                f"Column {field.name!r} contains a nested dictionary-encoded type, which may contain"
+                " withheld values.",
+                column=field.name,
+            )
+    return table
+
+
+def _compacted(column: Any) -> Any:
+    """A dictionary column with the same values, order and flags, without the unused ones."""
+    array = unify_categories(column)
+    used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
+    position = np.zeros(len(array.dictionary) + 1, dtype="int64")
+    position[used] = np.arange(len(used))
+    codes = array.indices.fill_null(0).to_numpy(zero_copy_only=False)
+    indices = pa.array(
+        position[codes], type=array.type.index_type, mask=array.indices.is_null().to_numpy(False)
+    )
+    return pa.DictionaryArray.from_arrays(
+        indices, array.dictionary.take(pa.array(used)), ordered=array.type.ordered
+    )
+
+
+def nested_columns(schema: Any) -> Iterator[str]:
+    """Yield the columns with named fields. DuckDB's JSON comes as a text with a mark."""
+    marked = {name for name, marks in marks_in(schema.metadata).items() if {"JSON", "VARIANT"} & set(marks)}
+    return (field.name for field in schema if field.name in marked or _nests(field.type, _has_fields))
+
+
+def _columns_with_fields(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+    return chain(nested_columns(table.schema), _columns_with_json_keys(table, withheld))
+
+
+def _columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Iterator[str]:
+    """Yield the text columns whose JSON has a value under a withheld name. pandas loads a JSON column as text."""
+    if not withheld:
+        return
+    field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
+    for name in table.column_names:
+        if table.column(name).type not in TEXTS:
+            continue
+        if pc.any(pc.match_substring_regex(table.column(name).cast(pa.large_string()), field)).as_py():
+            yield name
+
+
+def _has_fields(kind: Any) -> bool:
+    """Whether a type has named fields. Maps count too: Arrow nests a structure in them, and keys may name anything."""
+    is_json = getattr(kind, "extension_name", "") == "arrow.json"
+    return is_json or isinstance(kind, (pa.StructType, pa.UnionType))
+
+
+def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
+    stored = kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
+    fields = (stored.field(index).type for index in range(stored.num_fields))
+    inner = [kind.value_type] if pa.types.is_dictionary(kind) else fields
+    return test(kind) or any(_nests(inner_kind, test) for inner_kind in inner)

@@ -1,0 +1,280 @@
+"""The base class of Delta and Iceberg snapshots: hashes a table's or partition's files, and lists their columns."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias
+from urllib.parse import unquote
+
+import msgspec
+
+from comity.node.os_utils.local_files import digest_and_size
+from comity.protocol.serialization.encoding import pack
+from comity.steps.lakes.partitions import Where
+from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion
+from comity.steps.tables.arrow import Table, pa, pc
+from comity.steps.tables.parquet_reader import ParquetReader
+from comity.steps.tables.table_inspection import SeenTable
+
+Hashes: TypeAlias = dict[str, tuple[str, int]]
+"""The SHA-256 (hex) and the size of files, by their marks."""
+
+_NOTES: Final = "_comity"
+"""The folder in a table with the hashes of its files. `VACUUM` leaves folders with an underscore alone."""
+FIELD_ID: Final = b"PARQUET:field_id"
+_DELETE_FILE: Final = 2_147_483_546
+"""The id that Iceberg reserves for the first field of a file with the positions of deleted rows."""
+_NO_VALUE: Final = ("null", "__HIVE_DEFAULT_PARTITION__")
+"""A missing value in the name of a folder."""
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """A file below a table. Its `mark` changes with its name and size, and on a local disk with each write."""
+
+    name: str
+    mark: str
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    """A data file of a snapshot.
+
+    Attributes:
+        rows: the number of its rows; 0 if they have to be counted.
+        facts: the data about its rows that the log holds: partition values, and the hash of a deletion vector.
+        deletes: the files that delete some of its rows.
+        hides_rows: whether it keeps rows that are marked as deleted.
+    """
+
+    file: File
+    rows: int
+    facts: tuple[str, ...]
+    deletes: tuple[File, ...] = ()
+    hides_rows: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FileColumn:
+    """The values of a column in one file, deleted rows included, under one of its names.
+
+    Attributes:
+        origin: an `alias` is a former name, a folder's name or a writer's own column. `unnamed` is dropped, too.
+        shown_as: its name in the table's schema; empty if it has none.
+    """
+
+    name: str
+    origin: Literal["shown", "alias", "dropped", "unnamed"]
+    shown_as: str
+    type: Any
+    read: Callable[[], Any]
+
+
+class Lake(ABC):
+    """A snapshot. The methods raise the errors of the format's library.
+
+    Attributes:
+        name: the table in a sentence.
+        schema: its columns, as a schema of Arrow.
+        fields: each column as the digest names it.
+        selected: the part of `where` by which it tells files apart.
+        other_snapshots: the snapshots that have never been the current one, such as those of a branch.
+    """
+
+    format: str
+    name: str
+    schema: Any
+    fields: Sequence[str]
+    files: frozenset[DataFile]
+    other_snapshots = frozenset[int]()
+
+    def __init__(self, location: str, where: Where) -> None:
+        self.location, self.where = location.rstrip("/"), where
+        self.selected = where
+
+    @abstractmethod
+    def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
+        """Some columns of some files, without deleted rows. Rows of the snapshot's other files may be among them."""
+
+    @abstractmethod
+    def earlier(self) -> Iterator[Lake]:
+        """The snapshots before this one, the newest first."""
+
+    @abstractmethod
+    def _open(self, name: str, *, to_write: bool = False) -> Any: ...
+
+    @abstractmethod
+    def rewriting(self, emptied: Sequence[str] = ()) -> str:
+        """The statement that writes the visible rows into new files, without the values of some columns."""
+
+    @abstractmethod
+    def names_of(self, file: str, field: Any) -> tuple[str, Collection[str]]:
+        """The name that the schema gives to a field of a file, or an empty one, and the names that it had there."""
+
+    @abstractmethod
+    def _constants(self, file: str) -> Iterator[tuple[Any, Any]]:
+        """The fields of a file's partition, each with its value."""
+
+    def lacks(self, file: str) -> bool:
+        """Whether a file is known to be gone."""
+        with contextlib.suppress(FileNotFoundError), self._open(file):
+            return False
+        return True
+
+    def columns_in(self, file: str) -> Iterator[FileColumn]:
+        """All columns of a Parquet file, of its partition and of its path. Only the file's footer is read."""
+        with self._open(file) as opened:
+            footer = ParquetReader(opened)
+        schema, rows = footer.footer_schema, footer.rows
+        fields = [(field, partial(self._cells, file, field.name)) for field in schema]
+        if any(id_of(field) == _DELETE_FILE for field in schema):
+            # A delete file of Iceberg may repeat the rows that it deletes.
+            inner = [field for row in list(schema)[2:] for field in row.type]
+            fields = [(field, partial(self._cells, file, "row", field.name)) for field in inner]
+        fields += [(field, partial(_repeated, value, rows)) for field, value in self._constants(file)]
+        for field, read in fields:
+            shown_as, former = self.names_of(file, field)
+            if shown_as:
+                yield FileColumn(shown_as, "shown", shown_as, field.type, read)
+            elif not former:
+                yield FileColumn(field.name, "unnamed", "", field.type, read)
+            for name in sorted(set(former) - {shown_as}):
+                is_alias = shown_as or name.startswith("_")
+                yield FileColumn(name, "alias" if is_alias else "dropped", shown_as, field.type, read)
+        constant = {field.name for field, _ in self._constants(file)}
+        for folder in file.split("/")[:-1]:
+            name, _, value = map(unquote, folder.partition("="))
+            if value and value not in _NO_VALUE and name not in constant:
+                yield FileColumn(name, "alias", "", pa.string(), partial(_repeated, value, 1))
+
+    def _cells(self, file: str, name: str, inner: str = "") -> Any:
+        with self._open(file) as opened:
+            cells = ParquetReader(opened).read([name])[name]
+        return pc.struct_field(cells, [inner]) if inner else cells
+
+    def seen_with_deleted_rows(self) -> SeenTable:
+        """The table as its files have it."""
+
+        def parts(names: Sequence[str]) -> Iterator[Table]:
+            schema = pa.schema(self.schema.field(name).with_nullable(True) for name in names)
+            for file, count in rows.items():
+                shown = {column.shown_as: column for column in self.columns_in(file)}
+                cells = [shown[name].read() if name in shown else pa.nulls(count) for name in names]
+                yield pa.table(cells, list(names)).cast(schema)
+
+        rows: dict[str, int] = {}
+        for data in self.files:
+            with self._open(data.file.name) as opened:
+                rows[data.file.name] = ParquetReader(opened).rows
+        return SeenTable(self.schema.names, lambda: sum(rows.values()), parts, schemas=lambda: [self.schema])
+
+    def _path(self, name: str) -> str:
+        return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
+
+    def _file(self, name: str, size: int) -> File:
+        scheme, _, path = self._path(name).rpartition("://")
+        stamp = [size]
+        if scheme in ("", "file"):
+            with contextlib.suppress(OSError):
+                status = Path(path).stat()
+                stamp += [status.st_size, status.st_mtime_ns, status.st_ctime_ns]
+        return File(name, _hashed([name, stamp]))
+
+    def rows(self, files: Collection[DataFile]) -> int:
+        if all(data.rows for data in files):
+            return sum(data.rows for data in files)
+        return sum(map(len, self.parts(self.schema.names[:1], files)))
+
+    def is_empty(self, name: str) -> bool:
+        """Whether a column has no value."""
+        return all(part[name].null_count == len(part) for part in self.parts([name], self.files))
+
+    def seen(self, files: Collection[DataFile]) -> SeenTable:
+        return SeenTable(
+            self.schema.names,
+            lambda: self.rows(files),
+            lambda names: self.parts(names, files),
+            schemas=lambda: [self.schema],
+        )
+
+    def table(self, names: Sequence[str] | None = None) -> Table:
+        """All rows, of all columns or of some."""
+        schema = pa.schema([self.schema.field(name) for name in names or self.schema.names])
+        parts = (part.cast(schema) for part in self.parts(schema.names, self.files))
+        return pa.concat_tables([schema.empty_table(), *parts])
+
+    def is_same(self, other: Lake | None) -> bool:
+        """Whether another look at the table finds the same files and fields. Other partitions may have changed."""
+        return other is not None and (other.files, other._bound()) == (self.files, self._bound())  # noqa: SLF001
+
+    def content(self, hashes: Hashes | None = None) -> MeasuredVersion:
+        """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
+        known: Hashes = {} if hashes is None else hashes
+
+        def entry(file: File) -> list[str]:
+            if file.mark not in known:
+                with self._open(file.name) as opened:
+                    known[file.mark] = digest_and_size(opened)
+            return [file.name, known[file.mark][0]]
+
+        files = sorted(
+            [entry(data.file), list(data.facts), sorted(map(entry, data.deletes))] for data in self.files
+        )
+        return MeasuredVersion(
+            _hashed([self.format, self._bound(), files]),
+            sum(known[mark][1] for mark in self._marks()),
+            f"{LAKE_TABLE}; format={self.format}",
+            self.rows(self.files),
+            tuple(self.schema.names),
+            "table",
+            file_dataset(self.location),
+        )
+
+    def _bound(self) -> list[str]:
+        """The fields in the digest. A partition goes without the columns that the write of another one has added."""
+        if not self.where or not self.files:
+            return sorted(self.fields)
+        with self._open(min(data.file.name for data in self.files)) as opened:
+            in_file = ParquetReader(opened).names
+        return sorted(
+            field
+            for name, field in zip(self.schema.names, self.fields, strict=True)
+            if name in in_file or not self.is_empty(name)
+        )
+
+    def _marks(self) -> set[str]:
+        return {file.mark for data in self.files for file in (data.file, *data.deletes)}
+
+    def noted(self) -> Hashes:
+        """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
+        with contextlib.suppress(Exception), self._open(self._note_name()) as opened:
+            return msgspec.json.decode(opened.read(), type=Hashes)
+        return {}
+
+    def note(self, hashes: Hashes) -> None:
+        """Keep the hashes for the next write. If that fails, the next write hashes all files."""
+        with contextlib.suppress(Exception), self._open(self._note_name(), to_write=True) as opened:
+            opened.write(msgspec.json.encode({mark: hashes[mark] for mark in self._marks()}))
+
+    def _note_name(self) -> str:
+        return f"{_NOTES}/{_hashed(str(sorted(self.where.items())))}.json"
+
+
+def id_of(field: Any) -> int:
+    """The id of a field of a Parquet file; 0 if it has none."""
+    return int(field.metadata.get(FIELD_ID, 0)) if field.metadata else 0
+
+
+def _repeated(value: Any, rows: int) -> Any:
+    return pa.chunked_array([pa.repeat(value, rows)])
+
+
+def _hashed(value: Any) -> str:
+    return hashlib.sha256(pack(value)).hexdigest()

@@ -1,0 +1,288 @@
+"""Decides which copied columns of an output need a second decision, warns of copies, and refuses mixed columns.
+
+It compares a step's outputs with the inputs that Comity has loaded for it.
+
+No table library is imported unless an input has a classed column. The node gets names, and never a value or a hash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+from comity.node.client import (
+    NodeError,
+    NotFoundError,
+    OutputForm,
+    PermittedOutput,
+    StepAnswer,
+    TermForm,
+)
+from comity.node.client.column_schemas import (
+    ANY_INPUT,
+    REPLACED,
+    ColumnCopy,
+    ComparedClass,
+    ComparedColumns,
+)
+from comity.protocol.decision_inputs.column_classes import column_key, keys_of
+from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, column_spelled
+from comity.steps.enforcement.column_names import allowed_names, any_case, named, replaced_names
+from comity.steps.lifecycle.errors import StepRefused, unanswered
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.copy_matching import InputColumn, LoadedColumns, Match
+
+
+class Comparison:
+    """The classed columns of a permitted step's inputs, and their values."""
+
+    def __init__(self, client: PatientClient, answer: StepAnswer, *, are_inputs_recorded: bool) -> None:
+        self._client, self._are_inputs_recorded = client, are_inputs_recorded
+        self._loaded: LoadedColumns | None = None
+        self._noted_parts: set[tuple[str, object]] = set()
+        self.refresh(answer)
+
+    def refresh(self, answer: StepAnswer) -> None:
+        """Take the classes from the intent of an answer. Raises: StepError: the node does not give them."""
+        self.copies = answer.column_copies
+        try:
+            self._compared = self._client.compared_columns(answer.intent)
+        except NotFoundError:
+            # A node of an earlier release knows no copies.
+            self._compared = ComparedColumns()
+        except NodeError as exc:
+            raise unanswered(
+                StepRefused, "Cannot determine the data classes of the inputs", exc, answer
+            ) from exc
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether an input may have a classed column."""
+        return self._compared.is_in_inputs if self._are_inputs_recorded else bool(self._compared.classes)
+
+    def note(self, asset: str, value: object, part: object) -> None:
+        """Remember the values of a loaded input, unless this `part` of it was loaded before."""
+        if not self.has_classes or (asset, part) in self._noted_parts:
+            return
+        from comity.steps.enforcement.copy_matching import LoadedColumns
+        from comity.steps.tables.arrow import shows_no_value
+        from comity.steps.tables.column_values import columns_in_memory
+
+        self._loaded = self._loaded or LoadedColumns()
+        classes = [compared for of_output in self._compared.classes.values() for compared in of_output]
+        columns = shows_no_value(lambda: list(columns_in_memory(value, unchanging=True)))()
+        if columns:
+            self._noted_parts.add((asset, part))
+        shows_no_value(self._loaded.add)(asset, columns, lambda name: bool(_classes_of(asset, name, classes)))
+
+    def _classed_sources(self, asset: str) -> dict[InputColumn, list[ComparedClass]]:
+        classes = self._compared.classes.get(asset, ())
+        sources: dict[InputColumn, list[ComparedClass]] = {}
+        for column in self._loaded_columns():
+            if column_classes := _classes_of(column.asset, column.name, classes):
+                sources[column] = column_classes
+        return sources
+
+    def _loaded_columns(self) -> list[InputColumn]:
+        return list(self._loaded.columns.values()) if self._loaded else []
+
+    def compares(self, asset: str) -> bool:
+        """Whether an output has to be compared, because it could get a class from a loaded column."""
+        return bool(self._classed_sources(asset))
+
+    def new_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
+        """The copies that need a second decision: permitted columns with classed values that the voters did not judge.
+
+        It warns of each copy, of columns that may be copies, and of copies that a coalition's edition does not count.
+
+        Raises:
+            UnwritableError: `column_copied`, if an unnamed index is a copy, a column's name is a classed value, or
+                a column mixes other values with values that the permit withholds or replaces.
+        """
+        from comity.steps.tables.column_values import UNNAMED_INDEX
+
+        copies = self._find_copies(output, form, table)
+        for copy in copies:
+            if copy.column == UNNAMED_INDEX:
+                text = (
+                    f"The table's index contains the values of `{copy.source}`. Give the index a name, or"
+                    " remove it with reset_index(drop=True)."
+                )
+                raise unwritable("column_copied", text, column=copy.column, source=copy.source)
+        require_unmixed(output, copies, by_source=True)
+        for copy in (*self.copies, *copies):
+            if copy.asset == output.asset:
+                self._client.warn(
+                    f"In {copy.asset}, {copy.in_words()}, so it inherits the same data classes and masking."
+                )
+        return copies
+
+    def _find_copies(self, output: PermittedOutput, form: OutputForm, table: object) -> list[ColumnCopy]:
+        """The copies of loaded columns that give a permitted column a class or mask which the voters did not judge.
+
+        Known copies, doubtful matches and columns listed as plain do not count. Matches with the same names merge.
+        """
+        from comity.steps.enforcement.copy_matching import matches
+        from comity.steps.tables.column_values import UNNAMED_INDEX, columns_computed
+
+        classed = self._classed_sources(output.asset)
+        loaded = self._loaded_columns()
+        known = {(copy.column, copy.source) for copy in self.copies if copy.asset == output.asset}
+        classed = {
+            column: classes for column, classes in classed.items() if _counts_as_source(column, classed)
+        }
+
+        def declared_sources(name: str) -> list[str]:
+            notes = (note for note in form.column_notes if named([note.name], name))
+            return [source for note in notes for source in note.sources]
+
+        @cache
+        def unjudged_sources(name: str) -> dict[InputColumn, list[ComparedClass]]:
+            is_withheld = name != UNNAMED_INDEX and not allowed_names([name], output, any_case)
+            if is_withheld:
+                return {}
+            sources: dict[InputColumn, list[ComparedClass]] = {}
+            for source, source_classes in classed.items():
+                if (name, source.name) in known:
+                    continue
+                unjudged = list(_unjudged_classes(name, declared_sources(name), source.name, source_classes))
+                if unjudged:
+                    sources[source] = unjudged
+            return sources
+
+        def earlier_sources(name: str) -> list[InputColumn]:
+            """The unjudged sources that this column copied whole in recent runs. A small table cannot show that."""
+            whole = (copy for copy in self._compared.earlier if copy.is_whole)
+            names = [copy.source for copy in whole if (copy.asset, copy.column) == (output.asset, name)]
+            return [source for source in unjudged_sources(name) if source.name in names]
+
+        copies: dict[tuple[str, str], ColumnCopy] = {}
+        for match in matches(
+            columns_computed(table), loaded, lambda name: list(unjudged_sources(name)), earlier_sources
+        ):
+            if copy := self._copy_or_warn(output.asset, match, unjudged_sources(match.column)[match.source]):
+                other = copies.get((copy.column, copy.source), copy)
+                classes = sorted({*copy.classes, *other.classes})
+                is_whole = copy.is_whole or other.is_whole
+                copies[copy.column, copy.source] = replace(copy, classes=classes, is_whole=is_whole)
+        return [copies[names] for names in sorted(copies)]
+
+    def _copy_or_warn(self, asset: str, match: Match, classes: Sequence[ComparedClass]) -> ColumnCopy | None:
+        """The copy that a match stands for, with the classes that need a decision.
+
+        Returns None, and at most warns, in three cases: the policy lists the column as plain, the match may be chance,
+        or all classes belong to coalitions whose edition knows no copies.
+        """
+        classes = [compared for compared in classes if _exact_key(match.column) not in compared.plain]
+        counted = sorted({compared.column_class for compared in classes if not compared.upgrade})
+        copy = ColumnCopy(asset, match.column, match.source.name, counted, is_whole=match.extent == "all")
+        if not classes:
+            if copy.is_whole:
+                self._client.warn(
+                    f"In {asset}, {copy.in_words()} but is NOT masked, because the policy lists it under"
+                    f" `plain`. To mask it, add `{copy.column}` to the rule."
+                )
+            return None
+        if match.extent == "doubtful":
+            cure = "add it to the masking rule" if REPLACED in counted else "declare its source"
+            self._client.warn(
+                f"Column `{copy.column}` in {asset} may be a copy of `{copy.source}`. Comity left it"
+                " unchanged, because the matching values could be a coincidence or come from another input"
+                f" column. If it is a copy, {cure}. Otherwise, list it under `plain` in the policy."
+            )
+            return None
+        for upgrade in sorted({compared.upgrade for compared in classes if compared.upgrade}):
+            self._client.warn(
+                f"In {asset}, {copy.in_words()}, but the coalition's rules do not apply to copied columns"
+                f" yet. Declare the column's source, or upgrade the coalition {upgrade}"
+            )
+        return copy if counted else None
+
+
+def _counts_as_source(column: InputColumn, classed: Mapping[InputColumn, Sequence[ComparedClass]]) -> bool:
+    """Whether copies of an input column are searched for.
+
+    A replacement names a column without its input, so it matches that name in all inputs. If some of these columns
+    have a class, only they count. Otherwise all of them count.
+    """
+    same_name = [other for other in classed if any_case(other.name) == any_case(column.name)]
+    with_class = [other for other in same_name if any(compared.column_class for compared in classed[other])]
+    return column in (with_class or same_name)
+
+
+def _matching_keys(name: str) -> set[str]:
+    """The keys, in hex, of a column's name, of that name without a join's ending, and of matching wildcards."""
+    return {key.hex() for key in keys_of(column_spelled(name))}
+
+
+def _exact_key(name: str) -> str:
+    return column_key(column_spelled(name)).hex()
+
+
+def _classes_of(asset: str, name: str, classes: Iterable[ComparedClass]) -> list[ComparedClass]:
+    """The classes that a column of an input has. An own input is named without its member."""
+    asset = asset_spelled(asset)
+    column_classes: list[ComparedClass] = []
+    for compared in classes:
+        for input_id, keys in compared.read.items():
+            is_this_input = input_id == ANY_INPUT or asset in (input_id, AssetName.of_id(input_id).path)
+            if is_this_input and not _matching_keys(name).isdisjoint(keys):
+                column_classes.append(compared)
+    return column_classes
+
+
+def _unjudged_classes(
+    name: str, declared: Sequence[str], source: str, classes: Iterable[ComparedClass]
+) -> Iterator[ComparedClass]:
+    """The classes of a source that the voters have not considered for a column with this name and declared sources."""
+    voters_know_source = any(_exact_key(source) in _matching_keys(origin) for origin in (name, *declared))
+    for compared in classes:
+        if _exact_key(name) in compared.settled:  # It has the class already, or a policy lists it as plain.
+            continue
+        # A replacement follows neither a declared source nor the ending that a join adds.
+        if compared.column_class == REPLACED:
+            is_source_replaced = _exact_key(source) in compared.read[ANY_INPUT]
+            if is_source_replaced and _exact_key(source) != _exact_key(name):
+                yield compared
+        elif not voters_know_source and _matching_keys(name).isdisjoint(compared.settled):
+            yield compared
+
+
+def require_unmixed(
+    output: PermittedOutput, copies: Iterable[ColumnCopy], *, by_source: bool = False
+) -> None:
+    """Refuse a column that mixes classed and other values, if a permit withholds or replaces the classed values.
+
+    Args:
+        by_source: whether the permit knows only the source's name, and not the column's.
+
+    Raises:
+        UnwritableError: `column_copied`.
+    """
+    for copy in copies:
+        is_partial_copy = copy.asset == output.asset and not copy.is_whole
+        if not is_partial_copy:
+            continue
+        name = copy.source if by_source else copy.column
+        # A permit's list has only the output's columns. A source that it lacks may still be allowed.
+        can_tell_by_name = not (by_source and output.columns)
+        is_withheld = not allowed_names([name], output, any_case) and can_tell_by_name
+        if is_withheld or replaced_names([name], output):
+            text = (
+                f"Column {copy.in_words()}, which the permit {'withholds' if is_withheld else 'masks'}."
+                " Remove those values or drop the column. If the values are safe to keep, list the column"
+                " under `plain` in the policy."
+            )
+            raise unwritable("column_copied", text, column=copy.column, source=copy.source)
+
+
+def copy_causes(copies: Iterable[ColumnCopy]) -> list[TermForm]:
+    return [
+        TermForm("column_copied", {"column": copy.column, "source": copy.source}, message=copy.in_words())
+        for copy in copies
+    ]

@@ -1,0 +1,220 @@
+"""The errors that end a step, such as `StepRefused`: their stable codes, their sentences, and which are retryable."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Generator, Mapping, Sequence
+from typing import Final
+
+from comity.node.client import (
+    FormInvalidError,
+    NodeError,
+    NotFoundError,
+    NotPermittedError,
+    StepAnswer,
+    TermForm,
+)
+from comity.node.client.problems import format_clause
+from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.serialization.name_escaping import assets_as_written
+from comity.steps.engines.engine_base import EngineFailedError
+from comity.steps.storage.interfaces import FileError
+from comity.steps.tables.formats import UnwritableError
+
+DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
+"""Errors by which the node denies a request. After any other error it may have acted on it."""
+APPENDED: Final = (
+    "The rows may already have been written, and a retry would append them again. Check the table before"
+    " retrying."
+)
+"""The note on an error that is not retryable for this reason."""
+_OUTAGES: Final = (
+    errno.EDQUOT, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESTALE,
+    errno.ETIMEDOUT,
+)  # fmt: skip
+"""A disk is full, a network file system is away, or another process holds a lock."""
+
+
+class StepError(ComityError):
+    """The base class for errors that are raised when Comity stops a step. These errors can be pickled.
+
+    Attributes:
+        causes: The reasons why the step was stopped. Each cause has a stable `code`, `parameters`, a `rule`, and an
+            `in_words()` method that returns a human-readable message.
+        answer: The node's most recent response about the step, or None if there is no response.
+        is_local: Whether the step was stopped by its own process, in which case the node doesn't know about it yet.
+        details: Additional information keyed by name, such as the digest of a rejected input.
+        node_error: The error from the node request that caused the step to stop, or None if no request failed.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        causes: Sequence[TermForm] = (),
+        answer: StepAnswer | None = None,
+        *,
+        is_local: bool = True,
+        details: Mapping[str, str] | None = None,
+        node_error: NodeError | None = None,
+    ) -> None:
+        # A copy of a column may be the only reason for a restriction that stops the step.
+        copies = (copy.in_words() for copy in (answer.column_copies if answer is not None else ()))
+        super().__init__(
+            message + "".join(f" ({words})" for words in dict.fromkeys(copies) if words not in message)
+        )
+        self.causes = list(causes)
+        self.answer = answer
+        self.is_local = is_local
+        self.details = dict(details or {})
+        self.node_error = node_error
+
+    @property
+    def outcome(self) -> str:
+        """The outcome: `refuse`, `defer`, `held` (too few members are reachable), or `unavailable`."""
+        return "unavailable"
+
+    @property
+    def retryable(self) -> bool:  # type: ignore[override]
+        """Whether a retry may succeed, such as after an approval or an outage. False if rows were already appended."""
+        if self.has_appended:
+            return False
+        if self.node_error is not None and self.node_error.retryable:
+            return True
+        if self.node_error is None and self.outcome != "refuse":
+            return True
+        # A denial by the node comes first, and the decision's causes explain it.
+        causes = self.causes[1:] if self.node_error is not None else self.causes
+        declared = set(map(_declared_retry, causes))
+        return True in declared and False not in declared
+
+    @property
+    def has_appended(self) -> bool:
+        """Whether the step had already appended rows to a store when the error occurred."""
+        errors = (self, self.__cause__)
+        return any(APPENDED in getattr(error, "__notes__", ()) for error in errors)
+
+    @property
+    def codes(self) -> list[str]:
+        """The cause codes. Run `comity cause CODE` for an explanation of a code."""
+        return [cause.code for cause in self.causes]
+
+    @property
+    def needs(self) -> list[TermForm]:
+        """The requirements that would unblock a deferred step, such as an approval."""
+        return list(self.answer.needs) if self.answer is not None else []
+
+    @property
+    def intent(self) -> str:
+        """The ID of the step's intent, which you can pass to `comity why`. Empty if there is no intent."""
+        return self.answer.intent if self.answer is not None else ""
+
+
+class StepRefused(StepError):
+    """The step is not permitted. An immediate retry would have the same result.
+
+    `retryable` is true if every cause is temporary, meaning that a restore hasn't been confirmed yet, or that the code,
+    an input, or an output was replaced while the step was running. It is also true if a store is down, full, or locked,
+    in which case the outcome is `unavailable`.
+    """
+
+    @property
+    def outcome(self) -> str:
+        return self.details.get("outcome", "refuse")
+
+
+class ReadRefused(StepRefused):
+    """An input's contents don't match any record, so the input was not parsed."""
+
+
+class WriteRefused(StepRefused):
+    """An output can't be made to comply with its permit, or its store rejected it.
+
+    If you use one of Comity's stores, the previous version remains in place.
+    """
+
+
+class StepDeferred(StepError):
+    """A requirement hasn't been met, or too few members were reachable. `needs` lists what would unblock the step."""
+
+    @property
+    def outcome(self) -> str:
+        return self.answer.outcome if self.answer is not None else "defer"
+
+
+class InputMissing(StepError):
+    """An input has no version that the active policy accepts, or the input's file is missing.
+
+    A retry may succeed once a new version of the input has been written.
+    """
+
+
+class NodeUnavailable(StepError):
+    """The node didn't respond. This doesn't mean that the step was refused, so a retry may succeed."""
+
+
+def _declared_retry(cause: TermForm) -> bool | None:
+    from comity.node.client.retries import declared_retry
+
+    if cause.rule:
+        # The author of a policy may give a rule any reason.
+        return None
+    if cause.code == "lineage_of_another":
+        # The store has another generation: the input was replaced, or its copy has not arrived yet.
+        return "found" in cause.parameters
+    return declared_retry(cause.code, "bridge", "cause", "node")
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Whether an error of a store, or the error that it reports, may go away by itself."""
+    if isinstance(error, ComityError):
+        return error.retryable or _is_outage(error.__cause__)
+    return isinstance(error, OSError) and error.errno in _OUTAGES
+
+
+def missing(message: str, asset: str) -> InputMissing:
+    """The error for an input whose file is missing."""
+    return InputMissing(message, [TermForm("file_missing", {"asset": asset})], is_local=False)
+
+
+def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
+    """The error for a file, a database or a setting of a store that cannot be used."""
+    text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
+    details = {"outcome": "unavailable"} if _is_outage(error) else {}
+    # Local errors are reported to the node, which must not get an engine's error text.
+    return kind(text, causes, is_local=not isinstance(error, EngineFailedError), details=details)
+
+
+@contextlib.contextmanager
+def refusing(kind: type[StepRefused], what: str, answer: StepAnswer | None) -> Generator[None]:
+    """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
+    what = assets_as_written(what)
+    try:
+        yield
+    except UnwritableError as exc:
+        raise kind(f"{what}: {exc}", [exc.cause], answer) from exc
+    except (FileError, ConfigError) as exc:
+        raise unusable(kind, what, exc) from exc
+
+
+def unanswered(
+    kind: type[StepRefused], what: str, error: NodeError, answer: StepAnswer | None = None
+) -> StepError:
+    """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
+    if not isinstance(error, DENIED):
+        return unavailable(what, error)
+    causes = [TermForm(error.code, message=format_clause(error.message))]
+    if answer is not None and answer.outcome == "refuse" and answer.causes:
+        causes += answer.causes
+        what += f" ({'; '.join(cause.in_words() for cause in answer.causes)})"
+    return kind(f"{what}: {error}", causes, answer, node_error=error)
+
+
+def unavailable(what: str, error: ComityError) -> NodeUnavailable:
+    """The error of a step whose node could not be asked; `what` says what that prevents."""
+    node_error = error if isinstance(error, NodeError) else None
+    cause = TermForm(node_error.code if node_error is not None else "config_wrong", message=str(error))
+    details = {"hint": node_error.hint if node_error is not None else ""}
+    return NodeUnavailable(
+        f"{what}: {error}", [cause], is_local=False, details=details, node_error=node_error
+    )

@@ -1,0 +1,360 @@
+"""A step's part in its exports: notes their columns for the review, warns of own writes, and permits unseen results.
+
+`enforcement/export_checks.py` has the checks of an export's table.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import tomllib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from comity.node.client import NodeClient, NodeError, PermittedOutput, StepAnswer, StepForm, TermForm
+from comity.node.client.column_schemas import ContactColumns
+from comity.node.client.export_detection import suggest_export
+from comity.node.client.export_schemas import ExportTerms, ReturnedColumns
+from comity.node.client.problems import first_of
+from comity.protocol.decision_inputs.column_classes import names_among
+from comity.protocol.decision_inputs.value_obligations import columns_of
+from comity.protocol.errors import ComityError
+from comity.protocol.serialization.identifiers import pattern_matches
+from comity.protocol.serialization.name_escaping import AssetName, asset_spelled, parts_of, pattern_spelled
+from comity.steps.enforcement.export_checks import may_be_value, name_of, require_list
+from comity.steps.enforcement.obligations import NAMED_MAX
+from comity.steps.engines.exports import NoteColumns
+from comity.steps.engines.table import Query
+from comity.steps.node_access.node_location import project_policies
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.evidence.direct_writes import OwnWrite
+
+_UNSEEN: Final = ExportTerms("open", is_unseen=True)
+_UPLOADS: Final = ("upload", "put")
+"""The beginnings of the calls that send a file to another service."""
+
+
+@dataclass(frozen=True, slots=True)
+class _LocalLines:
+    """The lines of an entry that are never published."""
+
+    harmless: list[str]
+    own_writes: list[str]
+
+
+class StepExports:
+    """The exports among the outputs of one step. `project` is the folder of its code, if that is known."""
+
+    def __init__(self, client: PatientClient, form: StepForm, project: Path | None) -> None:
+        self._client, self._form, self._project = client, form, project
+        self._lines: dict[str, _LocalLines] = {}
+        self._own_writes: dict[str, list[str]] = {}
+        self._notes: dict[str, ReturnedColumns] = {}
+        self._unseen: set[str] = set()
+
+    def adapted(self, output: PermittedOutput) -> PermittedOutput:
+        """An output with its harmless values. If its result is sent unseen, nothing is taken out of it."""
+        if output.export is None:
+            return output
+        if output.asset in self._unseen:
+            return replace(output, columns=[], all_columns=True, ended={}, classed=[], export=_UNSEEN)
+        if not output.export.is_searched:
+            return output
+        return replace(output, export=replace(output.export, harmless=self._lines_of(output.asset).harmless))
+
+    # The lines in the project's policy
+
+    @cached_property
+    def _policies(self) -> list[dict[str, Any]]:
+        policies: list[dict[str, Any]] = []
+        if self._project is not None:
+            for texts in project_policies(self._project):
+                # The node has said what is wrong with such a file.
+                with contextlib.suppress(KeyError, ValueError, RecursionError):
+                    policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
+        return policies
+
+    @property
+    def is_closed(self) -> bool:
+        return any(policy.get("closed") for policy in self._policies)
+
+    def _lines_of(self, asset: str) -> _LocalLines:
+        if asset not in self._lines:
+            entries = [_entry_in(policy, asset) for policy in self._policies]
+            self._lines[asset] = _LocalLines(
+                [value for table in (*self._policies, *entries) for value in _texts_in(table, "harmless")],
+                [call for entry in entries for call in _texts_in(entry, "own_writes")],
+            )
+        return self._lines[asset]
+
+    # Steps that ship data themselves
+
+    def warn_of_own_writes(self, output: PermittedOutput, scan: Callable[[], Sequence[OwnWrite]]) -> None:
+        """Warn of the calls by which an export's code writes or uploads data, unless its entry accepts them."""
+        if output.export is None or output.asset in self._own_writes:
+            return
+        places, line = self._unaccepted(output, map(_place_of, scan()))
+        if places:
+            self._client.warn(
+                f"The code for {name_of(output)} appears to write or upload data directly: {places}. Comity"
+                " restricts only the table that the step returns, so any file written this way still"
+                " contains all columns. Move the call into a second `outgoing` asset that reads"
+                f" {name_of(output)}. If the call does not send any of this data, add `{line}` to the"
+                " asset's policy entry."
+            )
+
+    def warn_if_sent(
+        self,
+        output: PermittedOutput,
+        scan: Callable[[], Sequence[OwnWrite]],
+        manager: str = "",
+        *,
+        is_unread: bool = False,
+    ) -> None:
+        """Under a closed policy, warn if an asset that is no export seems to send its data somewhere.
+
+        Args:
+            manager: the key of its IO manager, if others may read there.
+            is_unread: whether no other asset reads it. Otherwise its files may be for that one, and only uploads count.
+        """
+        if output.export is not None or output.asset in self._own_writes:
+            return
+        if not self.is_closed:
+            return
+        writes = [_place_of(write) for write in scan() if is_unread or write.call.startswith(_UPLOADS)]
+        places, line = self._unaccepted(
+            output, [*writes, *([(manager, f"the IO manager {manager}")] if manager else ())]
+        )
+        if places:
+            self._client.warn(
+                f"{name_of(output)} is not declared as an export, but it appears to write or upload data"
+                f" elsewhere: {places}. All of its columns could be exposed that way. If the data goes to a"
+                ' third party, add a policy entry for the asset with data_class = "outgoing". Otherwise,'
+                f" add `{line}` to the entry that covers it."
+            )
+
+    def warn_if_suggested(self, output: PermittedOutput, reason: str) -> None:
+        """Under a closed policy, warn if an asset's location suggests an export and no entry acknowledges that."""
+        if not reason or output.export is not None or not self.is_closed:
+            return
+        patterns = (_entry_in(policy, output.asset).get("pattern", "*/**") for policy in self._policies)
+        paths = (AssetName.of_id(pattern).path for pattern in patterns)
+        if all("*" in path and not suggest_export(path) for path in paths):
+            self._client.warn(
+                f"{name_of(output)} looks like an export (it has {reason}), but the policy does not treat it"
+                ' as one. Add an entry for it with data_class = "outgoing" or "internal", and publish'
+                " the policy."
+            )
+
+    def _unaccepted(self, output: PermittedOutput, writes: Iterable[tuple[str, str]]) -> tuple[str, str]:
+        """The places of the calls that an asset's entry does not accept, and the line that would accept all."""
+        accepted = self._lines_of(output.asset).own_writes
+        others = [(call, place) for call, place in writes if call not in accepted]
+        self._own_writes[output.asset] = places = [place for _, place in others]
+        if not places:
+            return "", ""
+        from comity.protocol.serialization.toml_values import quote
+
+        calls = ", ".join(map(quote, dict.fromkeys((*accepted, *(call for call, _ in others)))))
+        return ", ".join(places[:NAMED_MAX]), f"own_writes = [{calls}]"
+
+    def require_sendable(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+        """Check that an export with a list may have a result that Comity cannot see, as `what` describes it.
+
+        Raises:
+            UnwritableError: the step has no input, or one that is no closed export. Or the permit asks for more.
+        """
+        export, name = output.export, name_of(output)
+        if export is None:
+            return
+        others = self._other_inputs(answer)
+        is_whole = export.is_whole and not output.obligations
+        if export.kind != "unplaced" and self._form.inputs and not others and is_whole:
+            return
+        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+        if export.kind == "unplaced":
+            require_list(output)
+        why = "its permit masks or withholds some of the data"
+        if others:
+            why = f"this one reads {', '.join(others[:NAMED_MAX])}"
+        elif not self._form.inputs:
+            why = "this one has no inputs"
+        table = f"{parts_of(name)[-1]}_table"
+        text = (
+            f"{name} is an export, but {what}, so Comity cannot inspect the data that it sends. Such a step"
+            f" may read only closed exports, but {why}. Split it into two assets. The first, such as"
+            f' {table}, returns the table and has a policy entry with data_class = "outgoing" and a `keep`'
+            f" allowlist. The second, {name}, reads only such tables and contains the upload code. To list"
+            f" the columns, run `{export.review}`. If the asset does not export any data, set data_class ="
+            ' "internal" in its entry instead.'
+        )
+        raise unwritable("export_unseen", text, asset=output.asset)
+
+    def send_unseen(self, output: PermittedOutput, answer: StepAnswer, what: str) -> None:
+        """As `require_sendable`. From now on nothing is taken out of the output, and its record has no columns."""
+        self.require_sendable(output, answer, what)
+        self._unseen.add(output.asset)
+        self.note(ReturnedColumns(output.asset, [], is_unseen=True))
+
+    def _other_inputs(self, answer: StepAnswer) -> list[str]:
+        """The inputs that are no closed exports. A form names an own asset without its member."""
+        member = AssetName.of_id(answer.outputs[0].asset).member
+        names = {entry.asset for entry in self._form.inputs}
+        closed = {
+            *answer.closed_inputs,
+            *(AssetName.of_id(asset).without(member) for asset in answer.closed_inputs),
+        }
+        return sorted(name for name in names if asset_spelled(name) not in closed)
+
+    # Notes for the review
+
+    def note(self, returned: ReturnedColumns) -> None:
+        self._notes[returned.asset] = replace(returned, own_writes=self._own_writes.get(returned.asset, []))
+        send_note(self._client, self._form, self._notes[returned.asset])
+
+    def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
+        """Report the columns of an asset that nothing reads, because its store may not show them to Comity."""
+        name = AssetName.of_id(output.asset).path
+        is_unread = any(form.has_reader is False and form.asset == name for form in self._form.outputs)
+        if is_unread and output.export is None and self.is_closed:
+            # The value's own class may raise anything.
+            with contextlib.suppress(Exception):
+                self.note(ReturnedColumns(output.asset, _names_in(value)))
+
+    def warn_of_unreached(self, outputs: Iterable[PermittedOutput]) -> None:
+        """After a step has stopped at an export without an allowlist, list the others that also need one."""
+        unlisted = (output for output in outputs if output.has_list and not output.columns)
+        if names := sorted({name_of(output) for output in unlisted if output.asset not in self._notes}):
+            self._client.warn(
+                f"The step stopped before Comity could inspect the columns of {first_of(names)}. Repeat the"
+                " run and the policy review for each of these exports, or add `keep = [...]` to their"
+                " policy entries manually."
+            )
+
+    def note_stop(self, causes: Iterable[TermForm]) -> None:
+        """Note the kept columns for which the step has stopped, so that the review asks about them."""
+        for cause in (cause for cause in causes if cause.code == "personal_kept"):
+            if returned := self._notes.get(str(cause.parameters.get("asset"))):
+                personal = names_among(returned.columns, columns_of(cause.parameters))
+                self.note(replace(returned, personal=personal))
+
+
+def _place_of(write: OwnWrite) -> tuple[str, str]:
+    line = f":{write.line}" if write.line else ""
+    return write.call, f"{write.call} in {Path(write.path).name}{line}"
+
+
+def note_table(
+    output: PermittedOutput, value: object, describe: Callable[[object], object], note: NoteColumns
+) -> object:
+    """Note the columns of a result, with the shapes that the node lacks. An engine notes those of a query.
+
+    Returns:
+        The value, or an equal one if it can be read only once.
+    """
+    if isinstance(value, Query):
+        return value
+    from comity.steps.tables.column_shapes import shapes_in
+    from comity.steps.tables.column_values import read_twice
+
+    table, names = value, list[str]()
+    # The check of the result says what is wrong with it.
+    with contextlib.suppress(ComityError):
+        names = _names_in(table := describe(value))
+    if not names:
+        return value
+    undecided = output.columns_to_describe(names)
+    if undecided:
+        readable, kept = read_twice(value)
+        table, value = table if readable is value else describe(readable), kept
+    note(ReturnedColumns(output.asset, names, shapes_in(table, undecided) if undecided else []))
+    return value
+
+
+def _names_in(table: object) -> list[str]:
+    """The columns of a table, of one that a store has shown, or of several."""
+    from comity.steps.tables.table_inspection import SeenTable, columns_in
+
+    if isinstance(table, SeenTable):
+        return list(table.names)
+    names = columns_in(table)
+    if names is None and isinstance(table, Mapping):
+        parts = cast("Mapping[object, object]", table).values()
+        names = list(dict.fromkeys(name for part in parts for name in _names_in(part)))
+    return names or []
+
+
+def in_audit_mode(answer: StepAnswer, name: str) -> PermittedOutput | None:
+    """An output in audit mode that is an export or seems to be, as if all of it were permitted; None for others."""
+    for asset in answer.exports:
+        if AssetName.of_id(asset).path == asset_spelled(name):
+            return PermittedOutput(asset, "", "execute", [], all_columns=True, export=ExportTerms("open"))
+    return None
+
+
+def observe(
+    client: NodeClient, form: StepForm, answer: StepAnswer, name: str, table: Callable[[], object]
+) -> None:
+    """Tell the node which columns of an output in audit mode look personal, and note those of an export.
+
+    Nothing here stops the step, and nothing is computed that could be read only once.
+    """
+    with contextlib.suppress(Exception):
+        from comity.steps.tables.column_shapes import shapes_in
+        from comity.steps.tables.contact_values import contact_columns
+        from comity.steps.tables.duckdb_types import is_relation
+
+        described = table()
+        if columns := contact_columns(described):
+            PatientClient(client, 0.0).contact_columns(ContactColumns(asset_spelled(name), columns))
+        output = in_audit_mode(answer, name)
+        if output is not None and (names := _names_in(described)):
+            shapes = [] if is_relation(described) else shapes_in(described)
+            send_audit_note(client, form, ReturnedColumns(output.asset, names, shapes))
+
+
+def send_audit_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> None:
+    """Call `send_note` and log the node's warnings. Outside audit mode, they arrive with the record instead."""
+    step_client = client if isinstance(client, PatientClient) else PatientClient(client, 0.0)
+    for text in send_note(client, form, returned):
+        step_client.warn(text)
+
+
+def send_note(client: NodeClient, form: StepForm, returned: ReturnedColumns) -> list[str]:
+    """Report an export's columns and their sources to the node, and return its warnings. Failures are ignored."""
+    name = AssetName.of_id(returned.asset).path
+    outputs = (output for output in form.outputs if asset_spelled(output.asset) in (name, returned.asset))
+    output = next(outputs, None)
+    if output is None:
+        return []
+    inputs = sorted({entry.asset for entry in form.inputs})
+    note = replace(
+        returned,
+        columns=[column for column in returned.columns if not may_be_value(column)],
+        shapes=[shape for shape in returned.shapes if not may_be_value(shape.name)],
+        sign=output.sign,
+        inputs=inputs if output.reads is None else output.reads,
+        sources={note.name: note.sources for note in output.column_notes if note.sources} | returned.sources,
+    )
+    with contextlib.suppress(NodeError):
+        return PatientClient(client, 0.0).returned_columns(note).warnings
+    return []
+
+
+def _entry_in(policy: dict[str, Any], asset: str) -> dict[str, Any]:
+    """The first entry of a policy file that matches an asset. A malformed file has none."""
+    with contextlib.suppress(TypeError, KeyError, AttributeError):
+        for entry in policy.get("assets", ()):
+            if pattern_matches(pattern_spelled(entry["pattern"]), asset):
+                return dict(entry)
+    return {}
+
+
+def _texts_in(table: dict[str, Any], key: str) -> list[str]:
+    values: list[object] = table[key] if isinstance(table.get(key), list) else []
+    return [value for value in values if isinstance(value, str)]

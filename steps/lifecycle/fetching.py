@@ -1,0 +1,248 @@
+"""Fetches the files of a partner's shared asset for a permitted step, in ranges, and waits for an absent writer.
+
+A file is whole in memory before anybody hashes it, so a step never sees a part of a table.
+
+Spec: docs/spec/sharing.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from comity.node.client import NodeError, TermForm, share_client
+from comity.node.client.share_schemas import (
+    NOT_SHARED,
+    TRANSFER_BROKEN,
+    VERSION_REPLACED,
+    WRITER_OFFLINE,
+    PartnerFile,
+    RangeForm,
+)
+from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
+from comity.protocol.limits import FILE_RANGE_BYTES, KEYS_MAX
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.lifecycle.errors import ReadRefused, unanswered
+from comity.steps.lifecycle.keys import PAUSE_S, RENEWALS_MAX
+from comity.steps.storage.disk.large_files import ReadFile, under_salt
+from comity.steps.storage.disk.sealed_files import sealed_in
+from comity.steps.storage.files.storage import FormattedFile
+from comity.steps.storage.interfaces import FileError, FileMissingError, StoredVersion, words_of
+from comity.steps.tables.formats import MEDIA_TYPES, Format, as_sentence, unwritable
+
+if TYPE_CHECKING:
+    from comity.node.client import StepAnswer
+    from comity.steps.node_access.retrying_client import PatientClient
+
+RANGES_AT_ONCE: Final = 3
+"""Requests of one file that are open together, so that the link is busy during a round trip."""
+AHEAD_BYTES_MAX: Final = 16 * FILE_RANGE_BYTES
+"""Bytes of small partitions that have come with others, and that the step has not read yet."""
+SEAL_SHARE: Final = 1.01
+SEAL_BYTES: Final = 8_192
+"""A sealed file is larger than its plaintext by less than this factor, and then so many bytes."""
+PROGRESS_EVERY_S: Final = 5.0
+_MB: Final = 1_000_000
+
+T = TypeVar("T")
+
+
+class FetchingStep(Protocol):
+    """The part of a `Course` that a fetch needs."""
+
+    client: PatientClient
+    answer: StepAnswer
+    wait_max_s: float
+
+    @property
+    def has_permit(self) -> bool: ...
+
+    def renew(self) -> StepAnswer: ...
+
+
+@dataclass
+class SharedInput:
+    """A partner's asset that its writer's node sends, under the step's present intent. Implements `InputAsset`.
+
+    Attributes:
+        bytes_max: the largest file that is fetched.
+    """
+
+    course: FetchingStep
+    name: str
+    bytes_max: int
+    partners: bool = True
+    _ahead: dict[str, tuple[int, bytes]] = field(default_factory=dict[str, tuple[int, bytes]])
+    """By partition: the size of its file, and the first range."""
+    _asked: set[str] = field(default_factory=set[str])
+    _fetched: int = 0
+    _told_at: float | None = None
+
+    @property
+    def _writer(self) -> str:
+        return AssetName.of_id(self.name).member
+
+    @cached_property
+    def _files(self) -> dict[str, PartnerFile]:
+        course = self.course
+        if not course.has_permit:
+            text = (
+                f"{self.name} is fetched from the partner's node, which requires a permit. Read it in a step"
+                " that writes an asset and is not in audit mode."
+            )
+            raise ReadRefused(text, [TermForm("fetch_needs_permit", message=text)], course.answer)
+        files = self._patiently(
+            lambda: share_client.partner_files(course.client, course.answer.intent, self.name)
+        )
+        return {file.partition: file for file in files}
+
+    def reach(self, partition: str) -> None:
+        """Fetch the first range of a partition, with the small partitions that follow it. Raises as `find`."""
+        if partition in self._ahead or partition not in self._files:
+            return
+        files = list(self._with_following(partition))
+        if files[0].size > self.bytes_max:
+            text = (
+                f"The file for {words_of(self.name, partition)} is {files[0].size:,} bytes, which exceeds"
+                f" the limit of {self.bytes_max:,} bytes for partner tables. Read it with"
+                " GovernedFilesIOManager or comity.Files, and increase `partner_bytes_max`."
+            )
+            raise unwritable("table_too_large", text, bytes_max=self.bytes_max)
+        sizes, data = self._patiently(lambda: self._range([file.version for file in files], 0))
+        for file, size in zip(files, sizes, strict=False):
+            if size > file.size * SEAL_SHARE + SEAL_BYTES:
+                raise FileError(
+                    f"{self._writer} is sending {size:,} bytes for a version that is recorded as"
+                    f" {file.size:,} bytes."
+                )
+            self._ahead[file.partition], data = (size, bytes(data[:size])), data[size:]
+            self._asked.add(file.partition)
+        self._note_progress(min(FILE_RANGE_BYTES, sum(sizes)))
+
+    def _with_following(self, partition: str) -> Iterator[PartnerFile]:
+        yield (first := self._files[partition])
+        if sum(len(data) for _, data in self._ahead.values()) > AHEAD_BYTES_MAX:
+            return
+        room, count = FILE_RANGE_BYTES - first.size, 1
+        for file in self._files.values():
+            if file.partition <= partition or file.partition in self._asked:
+                continue
+            room, count = room - file.size, count + 1
+            if room < 0 or count > KEYS_MAX:
+                return
+            yield file
+
+    def find(self, partition: str) -> StoredVersion[FormattedFile]:
+        """Raises: StepError: the writer gives no file. FileError, UnwritableError: it is too large, or malformed."""
+        self.reach(partition)
+        words, file = words_of(self.name, partition), self._files.get(partition)
+        if file is None:
+            raise FileMissingError(
+                f"{self._writer} had no valid version of {words} when this step was permitted."
+            )
+        data, where = (
+            self._whole(file, *self._ahead.pop(partition)),
+            f"{words} (fetched from {self._writer})",
+        )
+        form: Format = "csv" if file.media_type == MEDIA_TYPES["csv"] else "parquet"
+        sealed = sealed_in(Path(where), data.getvalue()) if file.sealed else None
+        if sealed is not None:
+            return replace(FormattedFile(sealed, form).as_version(where, b""), fetched=True)
+        salt = b""
+        if file.salted:
+            end = data.seek(max(0, data.tell() - CONTENT_SALT_BYTES))
+            salt = data.read()
+            data.truncate(end)
+        plain = ReadFile(Path(where), data.getvalue(), hashlib.sha256(data.getvalue()).hexdigest())
+        version = FormattedFile(under_salt(plain, salt), form).as_version(where, b"")
+        return replace(version, sidecar=b"", fetched=True)
+
+    def _whole(self, file: PartnerFile, size: int, first: bytes) -> io.BytesIO:
+        data = io.BytesIO()
+        data.write(first)
+        if data.tell() >= size:
+            return data
+        with ThreadPoolExecutor(RANGES_AT_ONCE) as threads:
+            asked: deque[Future[tuple[tuple[int, ...], memoryview]]] = deque()
+
+            def next_range() -> memoryview:
+                following = range(data.tell(), size, FILE_RANGE_BYTES)[len(asked) : RANGES_AT_ONCE]
+                asked.extend(threads.submit(self._range, [file.version], offset) for offset in following)
+                try:
+                    sizes, part = asked.popleft().result()
+                except NodeError:
+                    asked.clear()
+                    raise
+                if sizes != (size,):
+                    raise FileError(
+                        f"The size of the file for {self.name} changed on {self._writer} during the transfer."
+                    )
+                return part
+
+            while data.tell() < size:
+                self._note_progress(data.write(self._patiently(next_range)))
+        return data
+
+    def _range(self, versions: list[str], offset: int) -> tuple[tuple[int, ...], memoryview]:
+        form, data = share_client.fetch(
+            self.course.client, RangeForm(self.course.answer.intent, versions, offset)
+        )
+        return form.sizes, data
+
+    def _patiently(self, request: Callable[[], T]) -> T:
+        """Repeat a request while the writer is absent, for `wait_max_s`, and after a lapsed permit is renewed."""
+        course, client, what = self.course, self.course.client, f"Cannot fetch {self.name}"
+        deadline, renewals = None, 0
+        while True:
+            try:
+                return request()
+            except NodeError as exc:
+                failure = exc
+            if failure.code == "permit_expired" and renewals < RENEWALS_MAX:
+                renewals += 1
+                client.pause(PAUSE_S)
+                course.renew()
+                continue
+            if failure.code == VERSION_REPLACED:
+                raise self._passing(
+                    failure.code, f"{what}: {as_sentence(failure)} Retry the step to read the newest version."
+                ) from failure
+            if failure.code == NOT_SHARED:
+                what = (
+                    f"{self.name} is not in any exchange configured for this step, and it cannot be fetched"
+                    " from the partner's node"
+                )
+            if failure.code not in (WRITER_OFFLINE, TRANSFER_BROKEN):
+                raise unanswered(ReadRefused, what, failure) from failure
+            if deadline is None:
+                deadline = client.clock() + course.wait_max_s
+                client.warn(f"Waiting up to {course.wait_max_s:g} s for {self.name}: {failure.message}")
+            if client.clock() >= deadline:
+                code = TRANSFER_BROKEN if self._fetched else failure.code
+                after = f" (stopped after {self._fetched / _MB:,.0f} MB)" if self._fetched else ""
+                text = (
+                    f"{what}{after}: {as_sentence(failure.message)} Retry the step when both nodes are"
+                    " online and connected."
+                )
+                raise self._passing(code, text) from failure
+            client.pause(PAUSE_S)
+
+    def _passing(self, code: str, text: str) -> ReadRefused:
+        """An error against which a retry may help, as against a store that is down."""
+        cause = TermForm(code, {"member": self._writer}, message=text)
+        return ReadRefused(text, [cause], self.course.answer, details={"outcome": "unavailable"})
+
+    def _note_progress(self, count: int) -> None:
+        client, self._fetched = self.course.client, self._fetched + count
+        if self._told_at is None:
+            self._told_at = client.clock()
+        if client.clock() - self._told_at >= PROGRESS_EVERY_S:
+            total, self._told_at = sum(file.size for file in self._files.values()), client.clock()
+            client.warn(f"Fetching {self.name}: {self._fetched / _MB:,.0f} of {total / _MB:,.0f} MB")

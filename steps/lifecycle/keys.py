@@ -1,0 +1,108 @@
+"""Fetches and unwraps a step's keys for sealed assets, and waits for offline writers. The keys stay in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Final
+
+from comity.node.client import NodeError, StepAnswer, TermForm
+from comity.node.client.key_transport import Keys, KeysForm, Recipient, Unwrapper
+from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.sealing import recipient_statement
+from comity.steps.lifecycle.errors import ReadRefused, StepDeferred, StepRefused, unanswered
+from comity.steps.node_access.retrying_client import PatientClient
+
+PAUSE_S: Final = 1.0
+"""Pause between two requests for keys. A node asks for one intent at most once a second."""
+RENEWALS_MAX: Final = 5
+"""Decisions that are asked for again because a permit has lapsed before the keys came."""
+
+
+@dataclass
+class Keyring:
+    """The keys of one step.
+
+    Attributes:
+        wait_max_s: how long the step waits for a writer.
+        renew: waits for the new decision on an intent whose permit has lapsed.
+    """
+
+    client: PatientClient
+    wait_max_s: float
+    renew: Callable[[], StepAnswer]
+    keys: Keys = field(default_factory=Keys, repr=False)
+
+    @cached_property
+    def _unwrapper(self) -> Unwrapper:
+        try:
+            return Unwrapper()
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("sealing_unready", message=str(exc))]) from exc
+
+    def recipient(self) -> Recipient:
+        """The key for which the node wraps keys. Raises: StepRefused: `cryptography` is too old."""
+        key = self._unwrapper.public
+        return Recipient(key, self.client.vouched(recipient_statement(key)))
+
+    def unwrap(self, wrapped: bytes) -> Keys:
+        """Raises: StepRefused: the keys cannot be unwrapped."""
+        try:
+            return self._unwrapper.unwrap(wrapped)
+        except ConfigError as exc:
+            raise StepRefused(str(exc), [TermForm("key_refused", message=str(exc))]) from exc
+
+    def fetch(
+        self,
+        assets: Sequence[str] = (),
+        *,
+        under: StepAnswer | None = None,
+        to_check: str = "",
+        own: bool = False,
+        same_bytes_in: str | None = None,
+    ) -> Keys:
+        """Ask the node for keys, and add them to `keys`. Returns the keys of this request.
+
+        `under` is the decision that permits the read; its permit is renewed if it lapses during the wait for a writer.
+        `KeysForm` explains the other arguments.
+
+        Raises:
+            StepError: a key is refused, or a writer has not answered in time.
+        """
+        client, what = self.client, f"Cannot get the key for {', '.join(assets) or 'intermediate op outputs'}"
+        intent, permit = (under.intent, under.permit) if under is not None else ("", "")
+        form = KeysForm(self.recipient(), intent, list(assets), to_check, own, permit, same_bytes_in)
+        deadline, renewals, reported_writers = client.clock() + self.wait_max_s, 0, ""
+        while True:
+            try:
+                answer = client.keys(form)
+            except NodeError as exc:
+                may_renew = exc.code == "permit_expired" and renewals < RENEWALS_MAX
+                if not may_renew:
+                    raise unanswered(ReadRefused, what, exc) from exc
+                renewals += 1
+                client.pause(PAUSE_S)
+                form = replace(form, permit=self.renew().permit)
+                continue
+            if not answer.waits_for:
+                break
+            writers, left_s = " and ".join(answer.waits_for), deadline - client.clock()
+            if left_s <= 0:
+                text = (
+                    f"{what}: only {writers} can provide it, and there was no response within"
+                    f" {self.wait_max_s:g} s."
+                )
+                raise StepDeferred(text, [TermForm("writer_offline", {"member": writers}, message=text)])
+            if writers != reported_writers:
+                client.warn(
+                    f"Waiting up to {left_s:.0f} s for {writers} to provide the keys for the step's sealed"
+                    " inputs."
+                )
+                reported_writers = writers
+            client.pause(min(PAUSE_S, left_s))
+        new_keys = {
+            heading: key for wrapped in answer.wrapped for heading, key in self.unwrap(wrapped).items()
+        }
+        self.keys |= new_keys
+        return new_keys

@@ -1,0 +1,96 @@
+"""The base class of all outputs: hand over, check, record. Each kind of store implements it, and steps only call it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, final
+
+from comity.node.client import PermittedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.storage.interfaces import MeasuredVersion, Slot
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.restriction import RestrictedTable
+
+
+class Output(ABC):
+    """Some partitions of one asset, on their way from a step's result to their records.
+
+    A step calls `hand_over`, `check` and `record`, in this order. They raise `UnwritableError` for data beyond the
+    permit, `FileError` if the store refuses, and `StepError` if the node does.
+
+    Attributes:
+        value: the result of the step.
+        versions: from `hand_over` on, a version for each slot. It says what became of the slot, also after an error.
+    """
+
+    def __init__(self, course: Course, slots: Iterable[Slot], value: object = None) -> None:
+        self.course, self.slots, self.value = course, list(slots), value
+        self.versions: list[NewVersion] = []
+
+    @property
+    def permitted(self) -> list[PermittedOutput]:
+        return [version.permitted for version in self.versions]
+
+    @final
+    def hand_over(self) -> None:
+        """Compare the result with the step's inputs, which may narrow the permit, and then apply the permit."""
+        course, name = self.course, self.slots[0].name
+        if name not in course.compared_ahead:
+            self.value = course.compare(name, self.value, self.describe)
+        course.compared_ahead.discard(name)
+        self.versions = [
+            NewVersion(slot, course.begun(course.permitted(name, slot.partition))) for slot in self.slots
+        ]
+        self.apply()
+
+    def describe(self, value: object) -> object:
+        """The tables to compare with the inputs, as `columns_computed` takes them. By default, the result itself."""
+        return value
+
+    @abstractmethod
+    def apply(self) -> None:
+        """Take out of the result what the permit withholds, before the store gets it."""
+
+    @abstractmethod
+    def check(self) -> None:
+        """Check what the store holds against the permit, and hash it."""
+
+    @abstractmethod
+    def record(self) -> None:
+        """Have the node sign a record of each checked version."""
+
+    @final
+    def write(self) -> list[NewVersion]:
+        """Hand over, check and record, for a caller that has nothing to do in between."""
+        self.hand_over()
+        self.check()
+        self.record()
+        return self.versions
+
+
+class KeptOutput(Output):
+    """An output in a store that cannot stage. If it gets no record, the data stay, and no governed step accepts them.
+
+    Attributes:
+        restricted: what Comity has taken out.
+    """
+
+    restricted: RestrictedTable | None = None
+
+    def apply(self) -> None:
+        """Do nothing by default: the step has stored the data already, so they can only be checked."""
+
+    @abstractmethod
+    def stored(self) -> Mapping[str, MeasuredVersion]:
+        """The content of each partition, after `require_within` has passed it with all older rows."""
+
+    def check(self) -> None:
+        contents = self.stored()
+        for version in self.versions:
+            version.measured = contents[version.slot.partition]
+
+    def record(self) -> None:
+        self.course.record_in_place(self.versions, self.restricted)

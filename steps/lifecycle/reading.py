@@ -1,0 +1,91 @@
+"""Reads an input's version once, has the node verify it, and decrypts it if it is sealed. Only then is it parsed."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeAlias, TypeVar
+
+from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer, TermForm
+from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.sealing import Heading
+from comity.steps.lifecycle.errors import ReadRefused, unanswered, unavailable
+from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
+from comity.steps.storage.interfaces import NO_KEY, StoredVersion, words_of
+from comity.steps.storage.samples_and_previews import IN_PLACE, kept_in
+
+C = TypeVar("C")
+KeyOf: TypeAlias = Callable[[Heading], bytes | None]
+"""Gives the key of a sealed file; None if the reader gets none."""
+
+
+def verified(
+    client: Callable[[], NodeClient],
+    asset: InputAsset[C],
+    partition: str,
+    answer: StepAnswer | None = None,
+    *,
+    to_check: bool = False,
+) -> StoredVersion[C]:
+    """The stored version of one partition that the node admits by its record. A sealed one still has to be `opened`.
+
+    Args:
+        client: gives the client, when there is a version to ask about.
+        answer: the decision on the step that reads; None for a read outside of any step.
+        to_check: whether only a check reads it. A check may read a version whose check has failed.
+
+    Raises:
+        ReadRefused: the node admits no version, or denies the request.
+        NodeUnavailable: the node gives no answer, or the settings to reach it are wrong.
+        FileError: there is no version, or there are several.
+    """
+
+    def ask(version: StoredVersion[C]) -> ReadAnswer:
+        form = ReadForm(
+            intent=answer.intent if answer is not None else "",
+            asset=asset.name,
+            digest=version.digest,
+            size=version.size,
+            partition=partition,
+            sidecar=base64.b64encode(version.sidecar).decode("ascii"),
+            to_check=to_check,
+            fetched=version.fetched,
+            realm=answer.apart if answer is not None else "",
+        )
+        what = f"Cannot verify {words_of(asset.name, partition)}"
+        try:
+            return client().read(form)
+        except NodeError as exc:
+            raise unanswered(ReadRefused, what, exc) from exc
+        except ConfigError as exc:
+            raise unavailable(what, exc) from exc
+
+    try:
+        return admitted(asset, partition, ask, kept_in(answer) if answer is not None else IN_PLACE)
+    except NotAdmittedError as exc:
+        details = {"input": asset.name, "digest": exc.digest}
+        if partition:
+            details["partition"] = partition
+        raise ReadRefused(str(exc), exc.causes, answer, details=details) from exc
+
+
+def opened(version: StoredVersion[C], key_of: KeyOf | None = None) -> StoredVersion[C]:
+    """An admitted version, ready to be parsed. A sealed one is decrypted, and compared with the admitted digest.
+
+    Raises:
+        StepError: the reader gets no key. A reader without a permit has no `key_of`.
+        FileError: the file is cut or changed.
+    """
+    if version.sealed is None:
+        return version
+    heading, open_with = version.sealed
+    key = key_of(heading) if key_of is not None else None
+    if key is None:
+        why = (
+            "is sealed, and none of this step's keys can decrypt it. Either the file was modified, or none"
+            " of the step's permitted outputs reads it."
+        )
+        text = f"{version.where} {NO_KEY if key_of is None else why}"
+        raise ReadRefused(text, [TermForm("input_sealed", {"asset": heading.asset}, message=text)])
+    return replace(version, content=open_with(key), sealed=None)

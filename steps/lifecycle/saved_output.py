@@ -1,0 +1,131 @@
+"""Notes whether a store kept older rows, for outputs that a Dagster IO manager or `save` of `comity.Asset` stores."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS
+from comity.protocol.errors import ComityError
+from comity.steps.lifecycle.errors import APPENDED
+from comity.steps.lifecycle.output import KeptOutput
+from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
+from comity.steps.storage.interfaces import LAKE_TABLE, MeasuredVersion, with_older_rows
+from comity.steps.tables.formats import UnwritableError
+
+if TYPE_CHECKING:
+    from comity.node.data_subjects.subject_index import Subjects
+    from comity.steps.lifecycle.sharing import SentTable
+    from comity.steps.lifecycle.step_lifecycle import Course
+
+
+@contextmanager
+def noting_append(course: Course) -> Generator[None]:
+    """Note on an error that the step has appended rows, so that nobody retries it."""
+    try:
+        yield
+    except ComityError as exc:
+        if course.has_appended and APPENDED not in getattr(exc, "__notes__", ()):
+            exc.add_note(APPENDED)
+        raise
+
+
+class SavedOutput(KeptOutput):
+    """The step has the project save `value` between `hand_over` and `check`. The store may add it to older rows.
+
+    Attributes:
+        held: the output under its permit. `apply` sets it.
+        given: describes the value that the store has got; None if the step has stored its data by itself.
+        subjects: the subjects in each partition of that value.
+        appends: whether the store is told to add the value to its older rows.
+    """
+
+    held: OutputUnderPermit
+    given: ValueSummary | None = None
+    subjects: Mapping[str, Subjects] = {}
+    appends = False
+    _sent: Mapping[str, SentTable] = {}
+
+    @abstractmethod
+    def content(self, held: OutputUnderPermit) -> MeasuredVersion:
+        """The content of one partition as the store holds it now, checked against the permit."""
+
+    def send_shared(self, table_of: Callable[[str], object]) -> None:
+        """Give the node the file of each shared partition, before the store gets the value. Call it last in `apply`.
+
+        Args:
+            table_of: gives the permitted table of a partition; None if the value has none.
+
+        Raises:
+            UnwritableError: the node does not take a file.
+        """
+        shared = [version for version in self.versions if version.output.is_shared]
+        if not shared:
+            return
+        from comity.steps.lifecycle import sharing
+
+        restricted = self.given.restricted if self.given is not None else None
+        withheld = restricted.columns_withheld if restricted is not None else ()
+        self._sent = sent = dict[str, sharing.SentTable]()
+        try:
+            for version in shared:
+                value = table_of(version.slot.partition)
+                if value is not None and (table := sharing.send_table(version.output, value, withheld)):
+                    sent[version.slot.partition] = table
+        except sharing.NotTakenError:
+            raise
+        except UnwritableError as exc:
+            self.course.client.warn(f"{shared[0].slot.name} will not be available to partners: {exc}")
+
+    def may_add(self) -> bool:
+        """Whether the table may have rows of earlier runs, if no numbers of rows can be compared."""
+        return True
+
+    def check(self) -> None:
+        self.course.has_appended |= self.appends
+        with noting_append(self.course):
+            super().check()
+
+    def record(self) -> None:
+        with noting_append(self.course):
+            super().record()
+
+    def stored(self) -> dict[str, MeasuredVersion]:
+        self.restricted = self.given.restricted if self.given is not None else None
+        contents = {
+            output.partition: self.content(replace(self.held, permitted=output)) for output in self.permitted
+        }
+        rows = sum(content.rows for content in contents.values())
+        return {
+            partition: self._with_file(partition, self._with_older_rows(content, rows))
+            for partition, content in contents.items()
+        }
+
+    def _with_file(self, partition: str, content: MeasuredVersion) -> MeasuredVersion:
+        """Add the subjects to a content, and the file for partners if that is the whole stored table."""
+        content, sent = replace(content, subjects=self.subjects.get(partition)), self._sent.get(partition)
+        may_have_older_rows = content.media_type.endswith(OLDER_ROWS) or (
+            not content.media_type and self.may_add()
+        )
+        if sent is None or not sent.is_all_of(content, may_have_older_rows=may_have_older_rows):
+            return content
+        return replace(content, shared=(sent.digest, sent.size))
+
+    def _with_older_rows(self, content: MeasuredVersion, rows: int) -> MeasuredVersion:
+        """Mark in `content` whether the store has kept rows of earlier runs. A lake's files show that already.
+
+        `rows` is the number of stored rows in all partitions of this output.
+        A single counted partition has older rows if the store has more rows than it got. Otherwise `may_add` decides.
+        """
+        saved_table = self.given
+        if content.media_type.startswith(LAKE_TABLE):
+            return content
+        if saved_table is None:
+            return with_older_rows(content, kept=self.may_add())
+        content = replace(content, older_columns=saved_table.older_columns(content.columns, rows))
+        can_compare_counts = saved_table.is_counted and content.rows and len(self.slots) == 1
+        has_older_rows = rows > saved_table.rows if can_compare_counts else self.may_add()
+        return with_older_rows(content, kept=has_older_rows)

@@ -1,0 +1,134 @@
+"""Asks again for a step that has found copies of classed columns. A record has only the classes of its permit."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Final
+
+from comity.node.client import InputForm, NodeError, PermittedOutput, StepAnswer, StepForm
+from comity.node.client.column_schemas import ColumnCopy
+from comity.protocol.decision_inputs.value_obligations import CLASS_KEYS, VALUE_OBLIGATIONS, columns_of
+from comity.protocol.serialization.name_escaping import AssetSlot, asset_spelled
+from comity.steps.lifecycle import permit_requests
+from comity.steps.lifecycle.column_copies import copy_causes
+from comity.steps.lifecycle.errors import WriteRefused
+from comity.steps.lifecycle.starts import slot_of
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.storage.samples_and_previews import kept_in
+
+_ADVICE: Final = (
+    "Once that requirement is met, run the step again. It will resume this request unless it has already"
+    " stored another output. To avoid the second decision, declare the sources of these columns."
+)
+
+
+def second_form(
+    form: StepForm,
+    answer: StepAnswer,
+    unrecorded: Collection[AssetSlot],
+    recorded: Collection[AssetSlot],
+    copies: list[ColumnCopy],
+) -> StepForm:
+    """The second intent's request: it names the copies, and only the outputs that have no record yet.
+
+    If such an output reads an output that the step has recorded already, that version becomes an input. Both
+    collections hold whole ids with partitions.
+    """
+    slots = {*unrecorded, *(slot.without_member() for slot in unrecorded)}
+    outputs = [output for output in form.outputs if (asset_spelled(output.asset), output.partition) in slots]
+    parents = {asset_spelled(name) for output in outputs for name in output.reads or ()}
+    recorded_slots = (slot.without_member() for slot in sorted(recorded))
+    inputs = [InputForm(name, partition) for name, partition in recorded_slots if name in parents]
+    if inputs:
+        # An output without `reads` reads all inputs, and must not get the added inputs too.
+        first_inputs = sorted({input_form.asset for input_form in form.inputs})
+        outputs = [
+            replace(output, reads=first_inputs) if output.reads is None else output for output in outputs
+        ]
+    form = replace(form, outputs=outputs, inputs=[*form.inputs, *inputs], goes_on=[])
+    return replace(form, follows=answer.intent, column_copies=copies)
+
+
+def asked_again(
+    client: PatientClient,
+    form: StepForm,
+    first: StepAnswer,
+    unrecorded: Mapping[AssetSlot, PermittedOutput],
+    wait_max_s: float,
+) -> StepAnswer:
+    """Get a second permit for the `unrecorded` outputs, after the step has found undeclared copies of classed columns.
+
+    The work began under the first permit. So the second must keep its outputs, folder (`kept_in`) and execution mode
+    (`way`), allow no further column, and drop no obligation.
+
+    Raises:
+        StepError: there is no such permit. The error names the copies.
+    """
+    causes, asked_at = copy_causes(form.column_copies), client.clock()
+    step = f"{form.step} (in which {permit_requests.listed(causes)})"
+
+    def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
+        client.warn(
+            f"Step {step} is waiting up to {left_s:.0f} s for {needs} (intent"
+            f" {answer.intent[: permit_requests.INTENT_SHOWN]})."
+        )
+
+    try:
+        answer = permit_requests.decided(client, form, wait_max_s, tell)
+    except NodeError as exc:
+        raise permit_requests.not_asked(step, exc) from exc
+    if answer.outcome not in permit_requests.GOES_AHEAD:
+        error = permit_requests.not_permitted(step, answer, client.clock() - asked_at, _ADVICE)
+        error.causes += causes
+        raise error
+    permitted = {slot_of(output): output for output in answer.outputs}
+    exclusions = [cause for output in answer.left_out for cause in output.causes]
+    if exclusions:
+        text = f"Step {step} was refused: {permit_requests.listed(exclusions)}."
+        raise WriteRefused(text, [*exclusions, *causes], answer)
+    has_same_outputs = permitted.keys() == unrecorded.keys()
+    is_same_work = has_same_outputs and kept_in(answer) == kept_in(first) and answer.way == first.way
+    if not is_same_work or any(_is_wider(permitted[slot], before) for slot, before in unrecorded.items()):
+        text = (
+            f"Step {step} received a second permit that is incompatible with its first one. Declare the"
+            " sources of these columns, and run the step again."
+        )
+        raise WriteRefused(text, causes, answer)
+    return answer
+
+
+def _is_wider(output: PermittedOutput, before: PermittedOutput) -> bool:
+    """Whether a permit allows a column that `before` withheld, or drops or alters an obligation, even to tighten it.
+
+    An obligation about values may cover further columns or keys.
+    """
+    from comity.steps.engines.lost_classes import keys_in
+
+    # A permit without a list of columns may allow any column. The empty name stands for that.
+    adds_column = before.columns and not set(before.columns).issuperset(output.columns or [""])
+    if adds_column:
+        return True
+    still_withholds = keys_in(before.withheld_keys) <= keys_in(output.withheld_keys)
+    if not still_withholds:
+        return True
+    exempts_withheld_column = before.allowed(output.exempt) != output.exempt
+    if exempts_withheld_column:
+        return True
+    keeps_obligations = _split_obligations(before) <= _split_obligations(output)
+    return not keeps_obligations
+
+
+def _split_obligations(output: PermittedOutput) -> set[tuple[object, ...]]:
+    """The obligations with their parameters, as a set. An obligation about values has an entry per column or key."""
+    from comity.steps.engines.lost_classes import keys_in
+
+    obligations = set[tuple[object, ...]]()
+    for term in output.obligations:
+        target_parameters = ("columns", CLASS_KEYS) if term.code in VALUE_OBLIGATIONS else ()
+        settings = sorted(pair for pair in term.parameters.items() if pair[0] not in target_parameters)
+        targets = columns_of(term.parameters) or keys_in(
+            str(term.parameters.get(CLASS_KEYS, "")).partition(" ")[0]
+        )
+        obligations.update((term.code, target, *settings) for target in targets or [""])
+    return obligations

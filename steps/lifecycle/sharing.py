@@ -1,0 +1,137 @@
+"""Gives the node the file of a shared output, in parts, before the version is recorded. That is no copy yet.
+
+So partners never learn of a version whose file is still on its way, and a full quota leaves the version before.
+
+Spec: docs/spec/sharing.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, cast
+
+from comity.node.client import NodeError, TermForm
+from comity.node.client.share_client import send_part
+from comity.protocol.limits import FILE_RANGE_BYTES
+from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.storage.interfaces import MeasuredVersion
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
+
+if TYPE_CHECKING:
+    from comity.steps.storage.disk.large_files import WriteContent
+
+
+class SentTable(NamedTuple):
+    digest: str
+    size: int
+    rows: int
+
+    def is_all_of(self, stored: MeasuredVersion, *, may_have_older_rows: bool) -> bool:
+        """Whether a store holds this table and no further rows."""
+        return stored.rows == self.rows if stored.columns else not may_have_older_rows
+
+
+class _PartSender:
+    """A file that is written to the node. The last part waits for the digest."""
+
+    closed = False
+
+    def __init__(self, output: BegunOutput, *, hashes: bool) -> None:
+        self._output, self._waiting, self._sent = output, bytearray(), 0
+        self._hash, self._hashes = hashlib.sha256(), hashes
+        self._is_kept = True
+
+    def write(self, data: bytes) -> int:
+        self._waiting += data
+        while len(self._waiting) > FILE_RANGE_BYTES:
+            self._send(FILE_RANGE_BYTES)
+        return len(data)
+
+    def tell(self) -> int:
+        return self._sent + len(self._waiting)
+
+    def flush(self) -> None:
+        """Do nothing: only `finish` knows the last part."""
+
+    def close(self) -> None:
+        """Do nothing, as `flush`."""
+
+    def finish(self, stored: MeasuredVersion | None) -> tuple[str, int] | None:
+        """Send the last part. Returns the file's digest and size; None if the share was stopped meanwhile."""
+        whole = self._hash.copy()
+        whole.update(self._waiting)
+        digest = stored.digest if stored is not None else whole.hexdigest()
+        self._send(len(self._waiting), digest=digest, salted=int(stored is not None and stored.salted))
+        return (digest, self._sent) if self._is_kept else None
+
+    def _send(self, length: int, **last: str | int) -> None:
+        part, output = bytes(memoryview(self._waiting)[:length]), self._output
+        del self._waiting[:length]
+        if self._hashes:
+            self._hash.update(part)
+        if self._is_kept:
+            place = {"start": output.start.start, "partition": output.permitted.partition}
+            self._is_kept = send_part(output.client, part, **place, offset=self._sent, **last)
+        self._sent += length
+
+
+def send_file(
+    output: BegunOutput, write: WriteContent, stored: MeasuredVersion | None = None
+) -> tuple[str, int]:
+    """Send a file. Returns the digest and the size that the record has to name; empty if it names none.
+
+    Args:
+        stored: the content of the version, if the file is the one that its store keeps.
+
+    Raises:
+        UnwritableError: the node does not take the file, or no Parquet file can hold the table.
+    """
+    sender = _PartSender(output, hashes=stored is None)
+    try:
+        write(cast("BinaryIO", sender))
+        sent = sender.finish(stored)
+    except NodeError as exc:
+        message = f"The asset is shared, but the node did not accept its file: {exc}"
+        raise NotTakenError(TermForm(exc.code, message=message)) from exc
+    return sent if sent is not None and stored is None else ("", 0)
+
+
+class NotTakenError(UnwritableError):
+    """The node has not taken the file of a shared output."""
+
+
+def is_file(stored: MeasuredVersion) -> bool:
+    return not stored.bound_by and stored.media_type in MEDIA_TYPES.values()
+
+
+def send_table(output: BegunOutput, value: Any, withheld: Sequence[str]) -> SentTable | None:
+    """Send the permitted table that a project's store gets, without the empty columns that stand for withheld ones.
+
+    Raises:
+        UnwritableError: as `send_file`; or the value is no table.
+    """
+    from comity.steps.enforcement.checking import require_within, result_in
+    from comity.steps.enforcement.frame_labels import require_permitted_labels
+    from comity.steps.enforcement.obligations import is_searched, withholds
+    from comity.steps.enforcement.restriction import without_unsearched_values
+    from comity.steps.tables.arrow import arrow_table
+    from comity.steps.tables.data_frames import is_lazy
+    from comity.steps.tables.frame_layout import Layout, read_layout, with_layout
+    from comity.steps.tables.parquet_batches import write_table
+
+    table = arrow_table(value)
+    table = table.select([name for name in table.column_names if name not in withheld])
+    layout = read_layout(table.schema)
+    require_permitted_labels(table, layout, output.permitted)
+    if layout and not layout.labels and layout.index != layout.unnamed:
+        # Partners' code expects a named index from a project's own store as columns.
+        table = with_layout(table, Layout())
+    if withholds(output.permitted) or is_searched(output.permitted):
+        table = without_unsearched_values(table)
+    if is_lazy(value) or (layout and layout.unnamed):
+        # A query has run again and may have returned other rows. The store's check does not read an unnamed index.
+        require_within(result_in(table), output.permitted)
+    digest, size = send_file(output, partial(write_table, table))
+    return SentTable(digest, size, table.num_rows) if digest else None

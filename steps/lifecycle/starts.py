@@ -1,0 +1,304 @@
+"""Records the start of outputs, fetches pseudonym keys and lists, renews lapsed permits, and fills versions' records.
+
+`BegunOutput` is an output under way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from comity.node.client import (
+    STARTED_TOGETHER_MAX,
+    ActuationForm,
+    DiscardForm,
+    NodeClient,
+    NodeError,
+    NotPermittedError,
+    PermittedOutput,
+    StartAnswer,
+    StartForm,
+    StepAnswer,
+    StepForm,
+    TermForm,
+)
+from comity.node.client.key_transport import Keys
+from comity.node.client.permit_values import PermitValues, key_id
+from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, source_of
+from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
+from comity.protocol.decision_inputs.value_obligations import COARSER, LISTS, OWN, PSEUDONYM
+from comity.protocol.exchange.partitioning import Partitioning
+from comity.protocol.limits import COLUMNS_MAX
+from comity.protocol.serialization.name_escaping import AssetSlot
+from comity.steps.enforcement.export_checks import may_be_value
+from comity.steps.enforcement.obligations import RestrictedTable, is_unseen
+from comity.steps.lifecycle.errors import DENIED, StepError, StepRefused, unanswered
+from comity.steps.lifecycle.keys import Keyring
+from comity.steps.lifecycle.permit_requests import PERMITTED, WAIT_SLICE_S
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.storage.interfaces import MeasuredVersion
+from comity.steps.storage.samples_and_previews import kept_in
+
+_LAPSES: Final = ("permit_expired", "voted_twice")
+"""Causes for which a permit no longer counts, while a new one may."""
+_DECISION_CHANGED: Final = "not_permitted"
+"""The decision has changed since the step asked, for example because a credential was revoked."""
+
+
+def begin_work(
+    client: PatientClient,
+    form: StepForm,
+    answer: StepAnswer,
+    outputs: Sequence[PermittedOutput],
+    *,
+    reads: bool,
+    goes_on: bool = False,
+    copied_from: Collection[str] = (),
+    sealing: tuple[Collection[str], Keyring] | None = None,
+) -> tuple[StepAnswer, dict[AssetSlot, BegunOutput]]:
+    """Have the node record the start of outputs. Returns the newest answer, and the outputs by slot.
+
+    If the permit has lapsed, the step asks again, but not twice in a row. The new permit must allow the outputs
+    unchanged, in the same folder. Starts from before the lapse still count, unless the intent is new.
+
+    Args:
+        reads: inputs were read for `answer`. A new intent is then refused, because it may name newer versions.
+        goes_on: an earlier part of the step may have begun these outputs.
+        copied_from: the assets in stores from which only Comity gives copies to partners.
+        sealing: the assets whose stores can seal, and the keyring that unwraps their keys.
+
+    Raises:
+        StepError: the work may not begin, or the node gives no answer.
+    """
+    begun: dict[AssetSlot, BegunOutput] = {}
+    values: PermitValues | None = None
+    intent_of_values = ""
+    ordered = _grouped_by_asset(outputs)
+    position, is_just_renewed = 0, False
+    while position < len(ordered):
+        first = ordered[position]
+        upcoming = ordered[position : position + STARTED_TOGETHER_MAX + 1]
+        batch = [output for output in upcoming if output.asset == first.asset]
+        also = [output.partition for output in batch[1:]]
+        start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
+        keyring = _keyring_for(first.asset, answer, sealing)
+        recipient = keyring.recipient() if keyring else None
+        start = replace(start, copies=first.asset in copied_from, recipient=recipient)
+        try:
+            if intent_of_values != answer.intent:
+                values = _fetch_keys_and_lists(client, form, answer, outputs)
+                intent_of_values = answer.intent
+            start_answer = client.start(start)
+        except NodeError as exc:
+            has_lapsed = isinstance(exc, NotPermittedError) and exc.code in _LAPSES
+            if is_just_renewed or not has_lapsed:
+                raise _start_error(client, answer, first.asset, exc) from exc
+            before, answer = answer, _submit_again(client, form, answer)
+            is_just_renewed = True
+            if not _permits_same_work(before, answer, outputs, reads=reads):
+                text = (
+                    f"The permit for step {form.step} expired, and the new decision is different. Run the"
+                    " step again."
+                )
+                raise StepRefused(text, [TermForm(exc.code)], answer, node_error=exc) from exc
+            if answer.intent != before.intent:
+                position = 0
+            continue
+        for output, started in zip(batch, (start_answer, *start_answer.also), strict=False):
+            sealed = keyring.unwrap(started.key) if keyring and started.key else {}
+            permitted = replace(output, values=values)
+            begun[slot_of(output)] = BegunOutput(client, answer, permitted, started, sealed=sealed)
+            position += 1
+        is_just_renewed = False
+    if values is not None:
+        answer = replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
+    return answer, begun
+
+
+def slot_of(output: PermittedOutput) -> AssetSlot:
+    return AssetSlot(output.asset, output.partition)
+
+
+def _grouped_by_asset(outputs: Sequence[PermittedOutput]) -> list[PermittedOutput]:
+    """Put the partitions of each asset side by side, so that one request can start them together."""
+    assets = dict.fromkeys(output.asset for output in outputs)
+    ranks = {asset: rank for rank, asset in enumerate(assets)}
+    return sorted(outputs, key=lambda output: ranks[output.asset])
+
+
+def _keyring_for(
+    asset: str, answer: StepAnswer, sealing: tuple[Collection[str], Keyring] | None
+) -> Keyring | None:
+    if asset not in answer.sealed or sealing is None:
+        return None
+    sealable, keyring = sealing
+    return keyring if asset in sealable else None
+
+
+def _start_error(client: PatientClient, answer: StepAnswer, asset: str, error: NodeError) -> StepError:
+    """The error for a failed start. A changed decision is fetched first, so that the error names its causes."""
+    if error.code == _DECISION_CHANGED:
+        with contextlib.suppress(NodeError):
+            answer = client.step(answer.intent, 0.0)
+    return unanswered(StepRefused, f"Cannot start materializing {asset}", error, answer)
+
+
+def _fetch_keys_and_lists(
+    client: PatientClient, form: StepForm, answer: StepAnswer, outputs: Sequence[PermittedOutput]
+) -> PermitValues | None:
+    """The pseudonym keys and lists that the outputs need; None if they need none.
+
+    A step with several inputs asks in any case, because the node then also compares the keys of the inputs.
+
+    Raises:
+        NodeError: the node lacks one, the inputs have pseudonyms that should join and do not, or it gives no answer.
+    """
+    has_extract = form.orchestrator == ORCHESTRATOR or any(source_of(output.asset) for output in outputs)
+    is_needed = has_extract or any(
+        term.code in (PSEUDONYM, COARSER, *LISTS) for output in outputs for term in output.obligations
+    )
+    if not is_needed and len(form.inputs) <= 1:
+        return None
+    from comity.node.data_subjects.subject_client import permit_values
+
+    try:
+        values = permit_values(client, answer.intent)
+    except DENIED as exc:
+        # The keys and lists may be those of other outputs. An earlier release answers only if there are some.
+        if is_needed or exc.code == KEYS_DIFFER:
+            raise
+        return None
+    for warning in values.warnings:
+        client.warn(warning)
+    return values if is_needed else None
+
+
+def _submit_again(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+    try:
+        return client.submit_step(form)
+    except NodeError as exc:
+        raise unanswered(
+            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+        ) from exc
+
+
+def renewed(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
+    """The new decision on an intent whose permit has lapsed before its keys were given. The node is asking for it.
+
+    Raises:
+        StepError: it does not permit all outputs unchanged and in the same folder, or the request to the node fails.
+    """
+    try:
+        answer = client.step(before.intent, WAIT_SLICE_S)
+    except NodeError as exc:
+        raise unanswered(
+            StepRefused, f"Cannot request a new permit for step {form.step}", exc, before
+        ) from exc
+    if not _permits_same_work(before, answer, before.outputs, reads=True):
+        text = (
+            f"The permit for step {form.step} expired, and the new decision is different. Run the step again."
+        )
+        raise StepRefused(text, [TermForm("permit_expired")], answer)
+    values = next((output.values for output in before.outputs), None)
+    return replace(answer, outputs=[replace(output, values=values) for output in answer.outputs])
+
+
+def _permits_same_work(
+    old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput], *, reads: bool
+) -> bool:
+    """Whether a new decision permits `outputs` unchanged, in the same place. `reads`: inputs were read under `old`."""
+    if reads and new.intent != old.intent:
+        # The new intent may name newer versions than were read, and the record would then state a false lineage.
+        return False
+    new_outputs = new.outputs if new.outcome in PERMITTED else []
+    permitted = {(output.asset, output.partition): output for output in new_outputs}
+    if kept_in(new) != kept_in(old):
+        return False
+    return all(permitted.get((output.asset, output.partition)) == output for output in outputs)
+
+
+@dataclass(frozen=True, slots=True)
+class BegunOutput:
+    """An output whose work has begun, under the decision of `answer`. The node records what became of it."""
+
+    client: NodeClient
+    answer: StepAnswer
+    permitted: PermittedOutput
+    start: StartAnswer
+    keys: Sequence[str] | None = None
+    """The `pseudonym_keys` of its record, if they are not the keys of its obligations."""
+    sealed: Keys = field(default_factory=Keys, repr=False)
+    """The heading and the key under which it is written; empty if it is not sealed."""
+    partitioning: Partitioning | None = None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the node wants the output's file for partners."""
+        return self.permitted.asset in self.answer.shared
+
+    def indexed(self, measured: MeasuredVersion) -> MeasuredVersion:
+        """Have the node keep a version's index of subjects, if any, for the record to name. Raises `NodeError`."""
+        if measured.subjects is None or self.answer.way == "dry_run":
+            return measured
+        from comity.node.data_subjects.subject_client import send_index
+
+        index = send_index(
+            self.client, self.start.start, self.permitted.partition, measured.subjects, salted=measured.salted
+        )
+        return replace(measured, subjects=None, index=index)
+
+    def actuation(
+        self, measured: MeasuredVersion, duration_ms: int, restricted: RestrictedTable | None = None
+    ) -> ActuationForm:
+        """The request to record a version that can be promoted, with the part that Comity took out of it."""
+        fields = self._shared_fields(measured)
+        return ActuationForm(
+            **fields,
+            duration_ms=duration_ms,
+            withheld=list(restricted.withheld if restricted is not None else ()),
+            columns_withheld=_reported(restricted.columns_withheld) if restricted is not None else None,
+            bound_by=measured.bound_by,
+            dataset=measured.dataset,
+            subjects=measured.index,
+            seal=measured.seal,
+            salted=measured.salted,
+            shared_digest=measured.shared[0],
+            shared_size=measured.shared[1],
+            older_columns=list(measured.older_columns),
+            pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
+        )
+
+    def pseudonym_keys(self) -> list[str]:
+        """The ids of the keys that its obligations use."""
+        keys = self.permitted.values.keys if self.permitted.values is not None else {}
+        used = {
+            term.parameters.get("key", OWN) for term in self.permitted.obligations if term.code == PSEUDONYM
+        }
+        return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
+
+    def discard(self, measured: MeasuredVersion, cause: TermForm, *, passed: bool = False) -> str:
+        """Have the node record that a version is discarded, and why. Returns the record's id, or raises `NodeError`."""
+        form = DiscardForm(**self._shared_fields(measured), causes=[cause], passed=passed)
+        return self.client.discard(form).actuation
+
+    def _shared_fields(self, measured: MeasuredVersion) -> dict[str, Any]:
+        return {
+            "intent": self.answer.intent,
+            "start": self.start.start,
+            "asset": self.permitted.asset,
+            "partition": self.permitted.partition,
+            "digest": measured.digest,
+            "size": measured.size,
+            "media_type": measured.media_type,
+            "rows": measured.rows,
+            "columns": [] if is_unseen(self.permitted) else list(measured.columns),
+        }
+
+
+def _reported(columns: Sequence[str]) -> list[str] | None:
+    """The withheld columns for the node. It learns no name that may be a value."""
+    if len(columns) > COLUMNS_MAX:
+        return None
+    return ["" if may_be_value(name) else name for name in columns]

@@ -1,0 +1,552 @@
+"""Takes any step from its decision to its records: verifies inputs, starts outputs, rechecks code, reports failures."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from comity.node.client import (
+    InputRead,
+    NodeError,
+    PermittedOutput,
+    ReadForm,
+    RefusalForm,
+    StepAnswer,
+    StepForm,
+    TermForm,
+)
+from comity.node.client.column_schemas import SUPERSEDED, ColumnCopy
+from comity.node.client.step_schemas import FailureForm
+from comity.protocol.exchange.partitioning import Partitioning
+from comity.protocol.exchange.sealing import Heading
+from comity.protocol.serialization.name_escaping import AssetName, AssetSlot, asset_spelled
+from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
+from comity.steps.evidence.measurement import CodeMeasurement
+from comity.steps.lifecycle import versions
+from comity.steps.lifecycle.column_copies import Comparison, require_unmixed
+from comity.steps.lifecycle.errors import ReadRefused, StepRefused, WriteRefused, unanswered
+from comity.steps.lifecycle.exports import StepExports, note_table
+from comity.steps.lifecycle.keys import Keyring
+from comity.steps.lifecycle.permit_requests import PERMITTED, decided_anew, say_refused
+from comity.steps.lifecycle.reading import opened, verified
+from comity.steps.lifecycle.second_intent import asked_again, second_form
+from comity.steps.lifecycle.starts import BegunOutput, begin_work, renewed, slot_of
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.node_access.preview_selection import PREVIEW, preview_of
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, Slot, StoredVersion, words_of
+from comity.steps.storage.samples_and_previews import kept_in
+from comity.steps.storage.store import Store
+from comity.steps.tables.formats import UnwritableError, as_sentence
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.restriction import RestrictedTable
+    from comity.steps.lifecycle.fetching import SharedInput
+
+INPUTS_MAX: Final = 64
+"""Versions that are looked up when a step has failed. A step that reads more mostly reads partitions of one asset."""
+
+C = TypeVar("C")
+
+
+@dataclass(slots=True)
+class Course:
+    """The course of one step, from the node's answer on. The package's docstring has the order of its methods.
+
+    Attributes:
+        answer: the newest answer. `start` replaces it if the permit has lapsed.
+        code: the code that the step asked with; None if it is not measured again.
+        reads: the actuation that vouches for each input that was verified, by asset and partition.
+        partner_reads: the assets of partners in `reads`. They are named with their member, own assets without it.
+    """
+
+    client: PatientClient
+    form: StepForm
+    answer: StepAnswer
+    code: CodeMeasurement | None = None
+    reads: dict[AssetSlot, str] = field(default_factory=dict[AssetSlot, str])
+    partner_reads: set[str] = field(default_factory=set[str])
+    partitionings: dict[str, Partitioning | None] = field(default_factory=dict[str, Partitioning | None])
+    """The partitioning of each shared output, by asset id, if the orchestrator knows it."""
+    copied_from: set[str] = field(default_factory=set[str])
+    """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
+    sealable: set[str] = field(default_factory=set[str])
+    """The outputs, by their whole ids, that go into a store which can seal them."""
+    wait_max_s: float = 0.0
+    """How long the step waits for the writer of a sealed input."""
+    compared_ahead: set[str] = field(default_factory=set[str])
+    """The outputs that the step has given to `compare` before it hands them over."""
+    has_appended: bool = False
+    """Whether a store that keeps its older rows has got rows of this step. A retry would add them again."""
+    done: set[AssetSlot] = field(default_factory=set[AssetSlot])
+    """The outputs that are recorded, by whole id and partition."""
+    project: Path | None = None
+    """The folder of the step's code, if `code` does not give it."""
+    _exports: StepExports | None = field(default=None, repr=False)
+    _comparison: Comparison | None = field(default=None, repr=False)
+    _own_key: tuple[str, tuple[Heading, bytes]] | None = field(default=None, repr=False)
+    _keyring: Keyring | None = None
+    _shared: dict[str, SharedInput] = field(default_factory=dict[str, "SharedInput"], repr=False)
+    _told_unshared: set[str] = field(default_factory=set[str])
+    _keys_asked: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    """The inputs whose keys were asked for, each with the intent."""
+    _begun: dict[AssetSlot, BegunOutput] = field(default_factory=dict[AssetSlot, BegunOutput])
+    _begun_at: float | None = None
+    """When the work began, by the monotonic clock."""
+    _loaded: LoadedFiles | None = None
+    _output_index: tuple[StepAnswer | None, dict[AssetSlot, PermittedOutput]] = (None, {})
+    """An answer, and its outputs by asset and partition."""
+
+    # The decision
+
+    @property
+    def name(self) -> str:
+        return self.form.step
+
+    @property
+    def has_permit(self) -> bool:
+        """Whether the step has outputs under a permit; otherwise only its reads are governed."""
+        return self.answer.outcome in PERMITTED
+
+    def listed(self, asset: str, partition: str) -> PermittedOutput | None:
+        """An output of the newest answer, by its name with or without the member; None if there is none."""
+        answer, outputs = self._output_index
+        if answer is not self.answer:
+            # A step can have many partitions, so the outputs are indexed once for each answer.
+            outputs = {slot_of(output).without_member(): output for output in self.answer.outputs}
+            outputs |= {slot_of(output): output for output in self.answer.outputs}
+            self._output_index = self.answer, outputs
+        output = outputs.get(AssetSlot(asset_spelled(asset), partition))
+        return self.exports.adapted(output) if output is not None else None
+
+    @property
+    def exports(self) -> StepExports:
+        if self._exports is None:
+            self._exports = StepExports(self.client, self.form, self.code.root if self.code else self.project)
+        return self._exports
+
+    def permitted(self, asset: str, partition: str) -> PermittedOutput:
+        """The permitted part of an output. Raises `StepRefused` if the permit omits, refuses or defers the output."""
+        output = self.listed(asset, partition)
+        if output is None:
+            raise StepRefused(
+                f"The permit for step {self.name} does not include {words_of(asset, partition)}.",
+                [TermForm("output_not_listed", {"asset": asset, "partition": partition})],
+                self.answer,
+            )
+        if output.mode not in PERMITTED:
+            raise StepRefused(
+                f"The permit for step {self.name} excludes {words_of(output.asset, partition)}.",
+                [*self.answer.causes, TermForm("output_excluded", {"asset": output.asset})],
+                self.answer,
+            )
+        return output
+
+    def all_permitted(self) -> list[PermittedOutput]:
+        """The permitted part of each output of a step that cannot leave outputs out; none if no policy covers them.
+
+        Raises:
+            StepRefused: the permit lacks or excludes an output. Or a preview has outputs and no permit, so it would
+                replace production's data.
+        """
+        if self.has_permit:
+            return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
+        credential = self.form.credential
+        preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
+        if preview and self.form.outputs:
+            text = (
+                f"No policy covers these outputs, so running the step in {preview} would overwrite"
+                " production data."
+            )
+            raise StepRefused(
+                text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
+            )
+        return []
+
+    # Inputs
+
+    def verifies(self, asset: str) -> bool:
+        """Whether the bytes of a stated input are to be verified before use.
+
+        The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
+        asset, which they name without the member.
+        """
+        asset, governed = asset_spelled(asset), self.answer.governed_inputs
+        if governed is None or asset in governed:
+            return True
+        stated = self._stated_inputs()
+        return asset in {AssetName.of_id(name).path for name in governed if name not in stated}
+
+    def _stated_inputs(self) -> set[str]:
+        return set(map(asset_spelled, {input_form.asset for input_form in self.form.inputs}))
+
+    def read(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
+        """The version of one partition on which the decision rests. Raises as `reading.verified` and `opened`.
+
+        The node must admit its digest. A sealed version is decrypted only under a permit, or in a step that only runs
+        checks. Otherwise `ReadRefused` is raised.
+        """
+        version = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
+        if version.sealed is not None and self._only_checks:
+            heading, _ = version.sealed
+            keys = self.keyring.fetch([asset.name], to_check=version.actuation)
+            if heading not in keys:
+                # The file may have the same plaintext as the recorded version, under another key.
+                self.keyring.fetch([asset.name], to_check=version.actuation, same_bytes_in=partition)
+            version = opened(version, self.keyring.keys.get)
+        version = opened(version, self.key_of if self.has_permit else None)
+        self.reads[AssetSlot(asset.name, partition)] = version.actuation
+        if asset.partners:
+            self.partner_reads.add(asset.name)
+        return version
+
+    def shared_input(self, name: str, partitions: Sequence[str], bytes_max: int) -> InputAsset[Any]:
+        """A partner's asset that its writer's node sends. The writer has given the first range when this returns.
+
+        If newer versions have replaced the permitted one, a step that has neither read nor begun asks again.
+
+        Raises:
+            StepError, FileError, UnwritableError: as `SharedInput.find`.
+        """
+        from comity.node.client.share_schemas import VERSION_REPLACED
+        from comity.steps.lifecycle.fetching import SharedInput
+
+        for is_last_try in (False, True):
+            shared = self._shared.setdefault(name, SharedInput(self, asset_spelled(name), bytes_max))
+            try:
+                shared.reach(min(partitions, default=""))
+                break
+            except ReadRefused as exc:
+                has_begun = bool(self.reads) or self.has_started
+                if is_last_try or has_begun or VERSION_REPLACED not in exc.codes:
+                    raise
+            self.client.warn(
+                f"The permitted version of {name} has been replaced by newer versions. Requesting a new"
+                " permit."
+            )
+            self.answer, self._shared = decided_anew(self.client, self.form, self.wait_max_s), {}
+        return self._shared[name]
+
+    def recorded_as(self, asset: str, partition: str) -> str:
+        """The media type of the version that `read` will want. It says how to hash the data.
+
+        It is empty if no digest will be compared: the record names none, or no record counts.
+
+        Raises:
+            StepError: the node gives no answer.
+        """
+        form = ReadForm(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
+        try:
+            return self.client.read(replace(form, to_check=self._only_checks)).media_type
+        except NodeError as exc:
+            raise unanswered(ReadRefused, f"Cannot verify {words_of(asset, partition)}", exc) from exc
+
+    @property
+    def _only_checks(self) -> bool:
+        """Whether the step only runs checks. It then reads without a permit, also versions whose check has failed."""
+        return bool(self.form.checks) and not self.form.outputs and not self.has_permit
+
+    # Keys
+
+    @property
+    def keyring(self) -> Keyring:
+        self._keyring = self._keyring or Keyring(self.client, self.wait_max_s, self.renew)
+        return self._keyring
+
+    def renew(self) -> StepAnswer:
+        """Wait for the new decision on an intent whose permit has lapsed. Raises as `starts.renewed`."""
+        self.answer = renewed(self.client, self.form, self.answer)
+        return self.answer
+
+    @property
+    def has_sealed(self) -> bool:
+        """Whether the step writes sealed data, or has got keys."""
+        return bool(self.answer.sealed or self.keyring.keys)
+
+    def seals(self, asset: str) -> bool:
+        """Whether an own output has to be written sealed."""
+        return asset_spelled(asset) in (AssetName.of_id(name).path for name in self.answer.sealed)
+
+    def key_of(self, heading: Heading) -> bytes | None:
+        """The key of a sealed input; None if its writer has given none for this heading. Raises as `Keyring.fetch`."""
+        if heading not in self.keyring.keys:
+            self._fetch_keys(heading.asset)
+        if heading not in self.keyring.keys:
+            self.keyring.fetch([heading.asset], under=self.answer, same_bytes_in=heading.partition)
+        return self.keyring.keys.get(heading)
+
+    def own_key(self) -> tuple[Heading, bytes]:
+        """The heading and the key for values that pass between the processes of this step."""
+        if self._own_key is None or self._own_key[0] != self.answer.intent:
+            (heading_and_key,) = self.keyring.fetch(under=self.answer, own=True).items()
+            self._own_key = self.answer.intent, heading_and_key
+        return self._own_key[1]
+
+    def _fetch_keys(self, *also: str) -> None:
+        """Get the keys of all sealed inputs at once. A list that only the node has added as an input needs none."""
+        sealed = self.answer.sealed_inputs
+        stated = self._stated_inputs() if sealed else set[str]()
+        stated_sealed = (name for name in sealed if name in stated or AssetName.of_id(name).path in stated)
+        unasked = {(self.answer.intent, name) for name in (*stated_sealed, *also)} - self._keys_asked
+        if unasked:
+            self.keyring.fetch(sorted(name for _, name in unasked), under=self.answer)
+            self._keys_asked |= unasked
+
+    # The start
+
+    @property
+    def has_started(self) -> bool:
+        return self._begun_at is not None
+
+    def start(self, outputs: Sequence[PermittedOutput], *, has_read: bool, goes_on: bool = False) -> None:
+        """Begin the work on outputs. Their starts are on disk when this returns.
+
+        Args:
+            has_read: whether verified inputs were read for the present answer.
+            goes_on: whether an earlier part of the step may have begun these outputs, as in a graph of ops.
+
+        Raises:
+            StepRefused: the code has changed since the step asked, the node denies a key or the start, or the permit
+                has lapsed and a new decision does not allow the same work.
+            StepDeferred: the writer of a sealed input does not answer.
+            NodeUnavailable: the node gives no answer.
+        """
+        if self.code is not None:
+            try:
+                self.require_same_code()
+            except UnwritableError as exc:
+                text = (
+                    f"Step {self.name} was not started: {as_sentence(exc)} Start a new run to use the"
+                    " updated code."
+                )
+                raise StepRefused(text, [exc.cause], self.answer) from exc
+        # Keys are given only under a valid permit, and a long step outlasts its permit.
+        self._fetch_keys()
+        self.answer, self._begun = begin_work(
+            self.client,
+            self.form,
+            self.answer,
+            outputs,
+            reads=has_read,
+            goes_on=goes_on,
+            copied_from=self.copied_from,
+            sealing=(self.sealable, self.keyring),
+        )
+        self._begun_at = time.monotonic()
+        self._loaded = LoadedFiles() if self.code is not None else None
+
+    def begun(self, output: PermittedOutput) -> BegunOutput:
+        """An output whose start was recorded before the work. Any other output raises `StepRefused`."""
+        begun = self._begun.get(slot_of(output))
+        if begun is None:
+            text = f"The step never started materializing {words_of(output.asset, output.partition)}."
+            cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
+            raise StepRefused(text, [cause], self.answer)
+        return replace(
+            begun,
+            permitted=self.exports.adapted(begun.permitted),
+            partitioning=self.partitionings.get(output.asset),
+        )
+
+    def _code_to_check(self, code: CodeMeasurement) -> CodeMeasurement:
+        """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
+        return code if self.answer.holds_sources else replace(code, sources=())
+
+    def require_same_code(self) -> None:
+        """Raise `UnwritableError` unless the permitted code will run or, once the work has begun, has run."""
+        if self.code is not None:
+            require_unchanged(self._code_to_check(self.code), self._loaded)
+
+    # Copies of classed columns
+
+    def comparison(self) -> Comparison:
+        if self._comparison is None:
+            are_recorded = all(map(self.verifies, {input_form.asset for input_form in self.form.inputs}))
+            self._comparison = Comparison(self.client, self.answer, are_inputs_recorded=are_recorded)
+        return self._comparison
+
+    def note_loaded(self, asset: str, value: object, part: object = None) -> None:
+        """Remember the classed values of an input, before the step's code gets it. An equal `part` is noted once."""
+        if self.has_permit:
+            self.comparison().note(asset, value, part)
+
+    def compare(self, asset: str, value: object, describe: Callable[[object], object]) -> object:
+        """Look for classed values of the inputs in an output. Copies get a new decision, which replaces `answer`.
+
+        The columns of an export are noted first, so that a review has them also if the step is stopped.
+
+        Returns:
+            The value, or an equal one if it can be read only once.
+
+        Raises:
+            StepError: the new decision gives no permit, or a permit that is wider or for other work.
+            UnwritableError: the output cannot be read, a column's name or an unnamed index holds classed values, or
+                a column mixes other values with values that the permit withholds or replaces.
+        """
+        comparison = self._comparison
+        forms = (form for form in self.form.outputs if asset_spelled(form.asset) == asset_spelled(asset))
+        form = next((form for form in forms if self.listed(asset, form.partition)), None)
+        if form is None:
+            return value
+        output = self.permitted(asset, form.partition)
+        if output.export is not None and not output.export.is_unseen:
+            value = note_table(output, value, describe, self.exports.note)
+        if comparison is None or not comparison.has_classes:
+            return value
+        if not comparison.compares(output.asset):
+            return value
+        from comity.steps.tables.column_values import read_twice
+
+        table, value = read_twice(value)
+        if copies := comparison.new_copies(output, form, describe(table)):
+            self._decide_again([*comparison.copies, *copies])
+            comparison.refresh(self.answer)
+        require_unmixed(self.permitted(asset, form.partition), comparison.copies)
+        return value
+
+    def _decide_again(self, copies: list[ColumnCopy]) -> None:
+        """Submit a second intent that names the copies, and start the unrecorded outputs again under its permit.
+
+        Raises `StepError` unless that permit has the same outputs, folder and execution mode, allows no further column,
+        and keeps every obligation.
+        """
+        unrecorded = {slot: begun.permitted for slot, begun in self._begun.items() if slot not in self.done}
+        form = second_form(self.form, self.answer, unrecorded, self.done, copies)
+        self.say_failed([SUPERSEDED])
+        answer = asked_again(self.client, form, self.answer, unrecorded, self.wait_max_s)
+        answer, begun = begin_work(
+            self.client,
+            form,
+            answer,
+            answer.outputs,
+            reads=True,
+            copied_from=self.copied_from,
+            sealing=(self.sealable, self.keyring),
+        )
+        others = (output for output in self.answer.outputs if slot_of(output) not in unrecorded)
+        self.answer = replace(answer, outputs=[*others, *answer.outputs])
+        self._begun |= begun
+
+    # New versions
+
+    def require_place(self, store: Store, slots: Sequence[Slot]) -> None:
+        """Check before the work that permitted outputs could be written to a store.
+
+        Raises:
+            UnwritableError: this version of Comity cannot meet an obligation of the permit.
+            ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
+        """
+        permitted = [self.permitted(slot.name, slot.partition) for slot in slots] if self.has_permit else []
+        store.require_place(kept_in(self.answer), slots, permitted)
+        self.copied_from.update(output.asset for output in permitted if store.makes_copies)
+        self.sealable.update(output.asset for output in permitted if store.seals)
+
+    def record_kept(self, contents: Mapping[Slot, MeasuredVersion]) -> list[NewVersion]:
+        """As `record_in_place`, for data that no step has made. The caller has checked them against the permit."""
+        new = [
+            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
+            for slot, content in contents.items()
+        ]
+        self.record_in_place(new, None)
+        return new
+
+    def record_in_place(self, new: Sequence[NewVersion], restricted: RestrictedTable | None) -> None:
+        """Have the node record measured versions of one asset that a store holds. Comity has taken out `restricted`.
+
+        Source files count only if the permit relies on their authors or reviews (`holds_sources`).
+
+        Raises:
+            StepError: a source file changed during the work, so nothing is recorded. Or the node does not record a
+                version; those before it may be recorded. The data stay in the store in both cases.
+        """
+        changed = self._code_to_check(self.code).changed_source() if self.code is not None else None
+        if changed:
+            cause = TermForm("context_drifted", message=f"{changed} changed while the step was running")
+            text = (
+                f"The output of step {self.name} was stored but not recorded, because {cause.message}. Run"
+                " the step again."
+            )
+            raise WriteRefused(text, [cause], self.answer)
+        # The rows that were left out count once, and not for each partition.
+        new[0].restricted = restricted
+        try:
+            versions.record_kept(new, self.worked_ms())
+        except NodeError as exc:
+            name = new[0].slot.name
+            what = (
+                f"{name} was stored but not recorded, so governed steps will reject it until it is written"
+                " again"
+            )
+            raise unanswered(WriteRefused, what, exc, self.answer) from exc
+        for version in new:
+            version.restricted = restricted
+            self.recorded(version)
+
+    # For an orchestrator that has checks of its own
+
+    def require_promotable(self, slot: Slot) -> None:
+        """Called before a version is recorded. Raises `UnwritableError` to have it discarded."""
+
+    def recorded(self, version: NewVersion) -> None:
+        """Called when a version is recorded and in its place."""
+        self.done.add(AssetSlot(version.permitted.asset, version.slot.partition))
+        if version.not_shared and version.slot.name not in self._told_unshared:
+            from comity.steps.storage.exchange.partner_copies import CopyOutcome, tell_not_copied
+
+            self._told_unshared.add(version.slot.name)
+            form = RefusalForm(self.form.run, self.name, [version.slot.name], "")
+            self.client.warn(tell_not_copied(self.client, form, [CopyOutcome(refused=version.not_shared)])[0])
+
+    # A failure
+
+    def say_failed(self, codes: Sequence[str] = ()) -> None:
+        """Tell the node that the work has failed, for OpenLineage. If the node is offline, do not wait or retry."""
+        if self.answer.permit:
+            # An earlier release of the node does not know this request.
+            with contextlib.suppress(NodeError):
+                failure = FailureForm(self.answer.intent, self.form.run, list(codes))
+                PatientClient(self.client, 0.0).failed(failure)
+
+    def say_stopped(self, message: str, codes: list[str]) -> None:
+        """Tell the node why this process has stopped a permitted step, for `comity why`."""
+        assets = sorted({output.asset for output in self.form.outputs})
+        refusal = RefusalForm(self.form.run, self.form.step, assets, message, codes)
+        say_refused(PatientClient(self.client, 0.0), refusal)
+
+    def explain(
+        self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
+    ) -> None:
+        """Add a note to an error of the step's own code, for each input from which something was withheld.
+
+        Such code often fails for want of a column, and its error does not say why the column is missing. `comity why`
+        repeats the note. The node gets the type of the error, and not its text, which may contain data.
+
+        Args:
+            step: the part of the step that has failed.
+            withheld: gives the columns that are known to be withheld, by asset, partition and actuation.
+        """
+        reads = [
+            InputRead(actuation, withheld(asset, partition, actuation) if withheld is not None else [])
+            for (asset, partition), actuation in list(self.reads.items())[:INPUTS_MAX]
+        ]
+        form = RefusalForm(
+            run=self.form.run,
+            step=step,
+            assets=sorted({output.asset for output in self.form.outputs}),
+            message=f"Step {step} failed with {type(error).__name__} after reading restricted data",
+            codes=[TermForm("input_restricted").code],
+            inputs=reads,
+        )
+        if not reads:
+            return
+        for sentence in say_refused(PatientClient(self.client, 0.0), form):
+            error.add_note(f"Comity: Input {sentence}")
+
+    def worked_ms(self) -> int:
+        return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0

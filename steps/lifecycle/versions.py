@@ -1,0 +1,300 @@
+"""Stages, reads back, records in batches and promotes new versions; or discards them, and a record says why."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from comity.node.client import (
+    STARTED_TOGETHER_MAX,
+    ActuationForm,
+    NodeError,
+    NodeNotRunningError,
+    PermittedOutput,
+    TermForm,
+)
+from comity.node.client.problems import format_clause
+from comity.steps.lifecycle.errors import DENIED, StepError, WriteRefused, unanswered
+from comity.steps.lifecycle.starts import BegunOutput
+from comity.steps.storage.declared_columns import NOTHING, DeclaredColumns
+from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.interfaces import FileError, MeasuredVersion, Slot, Storage
+from comity.steps.storage.samples_and_previews import is_kept_apart, kept_in
+from comity.steps.tables.formats import UnwritableError, as_sentence
+
+if TYPE_CHECKING:
+    from comity.node.client.version_responses import OutputState
+    from comity.steps.enforcement.restriction import RestrictedTable
+    from comity.steps.storage.exchange.partner_copies import CopyOutcome
+
+_FORMS_BYTES: Final = 1_048_576
+"""Size of the versions in one request after which no further one joins. The node takes four times as much."""
+
+
+@dataclass(slots=True)
+class NewVersion:
+    """A version that is to replace the previous one. The course fills in its fields, also if it ends with an error.
+
+    Attributes:
+        prepared: the permitted part of the table, in the store's own form. None once the version is settled.
+        restricted: what Comity took out of the table; None if it took nothing out.
+        staged: the store's description of the staged version, while it is staged.
+        measured: its content, as it was read back.
+        problem: why it cannot be promoted.
+        became: `not_made`, `unanswered` while the node is asked, `not_in_place` once it is recorded, then `promoted` or
+            `kept_apart`. It ends early as `discarded`, as `not_recorded`, or after a dry run as `taken_away`.
+        actuation: the id of its record.
+        sidecar: the records that vouch for it. A dry run has none, because nothing is promoted.
+        copied: what became of the copies for partners.
+        not_shared: why partners cannot fetch it, or a version that was recorded with it.
+    """
+
+    slot: Slot
+    output: BegunOutput
+    prepared: Any = None
+    restricted: RestrictedTable | None = None
+    declared: DeclaredColumns = NOTHING
+    staged: Any = None
+    measured: MeasuredVersion | None = None
+    problem: UnwritableError | None = None
+    became: OutputState = "not_made"
+    actuation: str = ""
+    sidecar: bytes = b""
+    copied: CopyOutcome | None = None
+    not_shared: Sequence[TermForm] = ()
+
+    @property
+    def permitted(self) -> PermittedOutput:
+        return self.output.permitted
+
+
+def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+    """Write versions of different slots where no reader looks. Raises `FileError`."""
+    for version in versions:
+        if version.output.start.put_back:
+            # The newest version was rolled back. The new version must follow the version that is current again.
+            storage.put_back(version.slot, version.output.start.put_back)
+    with storage.together() as store:
+        for version in versions:
+            for heading, key in version.output.sealed.items():
+                version.prepared = store.to_seal(version.prepared, heading, key)
+            if version.permitted.asset in version.output.answer.salted:
+                version.prepared = store.to_salt(version.prepared)
+            version.staged = store.stage(version.slot, version.prepared)
+
+
+def read_back(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+    """Check staged data against permits and declarations, and set `measured` or `problem`. Raises `FileError`."""
+    with storage.together() as store:
+        for version in versions:
+            try:
+                measured = store.verify(version.staged, version.permitted, version.declared)
+                version.measured = replace(measured, dataset=store.dataset(version.slot))
+            except UnwritableError as exc:
+                version.problem = exc
+
+
+def commit(
+    storage: Storage[Any, Any],
+    versions: Sequence[NewVersion],
+    worked_ms: int,
+    promoted: Callable[[NewVersion], None],
+) -> None:
+    """Have the node record verified versions of one asset, and promote them. `promoted` is called with each.
+
+    If one is not recorded, those before it are promoted, and the rest is discarded. A version whose request got no
+    answer stays staged, because it may have a record. A dry run promotes nothing.
+
+    Raises:
+        StepError: a version has a problem, or the node does not record it.
+        FileError: the disk refuses.
+    """
+    for version in versions:
+        _send_subject_index(version)
+    recorded_count, batch_max = 0, 1 + STARTED_TOGETHER_MAX
+    try:
+        while recorded_count < len(versions):
+            count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], worked_ms)
+            recorded_count += count
+            if count == 1:
+                # Either the node refuses the next version, and says why only if that version is sent alone,
+                # or the node is of an earlier release.
+                batch_max = 1
+    except BaseException:
+        with contextlib.suppress(FileError, StepError):
+            # Only the first error is raised. The next reader or writer finishes recorded versions.
+            _promote(storage, versions, promoted)
+        raise
+    _promote(storage, versions, promoted)
+
+
+def release(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
+    """Release the locks and memory of versions. The next process settles versions that are still staged."""
+    for version in versions:
+        if version.staged is not None:
+            storage.leave(version.staged)
+        version.prepared = version.staged = None
+
+
+def _send_subject_index(version: NewVersion) -> None:
+    """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
+    if version.problem is None and version.measured is not None:
+        try:
+            version.measured = version.output.indexed(version.measured)
+        except NodeError as exc:
+            message = f"The node did not accept the subject index: {exc}"
+            version.problem = UnwritableError(TermForm("subjects_not_indexed", message=message))
+
+
+def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
+    """Have the node record the first version, and as many of the next as one request takes. Returns their number.
+
+    A dry run records only the first version, as discarded. Raises `StepError` if the first version has a problem,
+    which discards it, or if the request fails.
+    """
+    first = versions[0]
+    output, asset = first.output, first.permitted.asset
+    if first.problem is not None or first.measured is None:
+        raise _discard_for_problem(storage, first)
+    if output.answer.way == "dry_run":
+        try:
+            first.actuation = output.discard(first.measured, TermForm("dry_run"), passed=True)
+        except NodeError as exc:
+            raise unanswered(
+                WriteRefused, f"Cannot record the dry run of {asset}", exc, output.answer
+            ) from exc
+        first.became = "taken_away"
+        return 1
+    form, *also = fitting_together(_actuation_forms(versions, worked_ms))
+    asked = versions[: 1 + len(also)]
+    for version in asked:
+        version.became = "unanswered"
+    try:
+        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
+    except NodeError as exc:
+        raise _handle_failed_request(asked, first.measured, exc) from exc
+    answers = (answer, *answer.also)
+    for version, recorded in zip(asked, answers, strict=False):
+        version.actuation, version.sidecar = recorded.actuation, decoded_sidecar(recorded.sidecar)
+        version.became, version.not_shared = "not_in_place", answer.not_shared
+    for version in asked[len(answers) :]:
+        version.became = "not_made"
+    return len(answers)
+
+
+def _actuation_forms(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
+    for version in versions:
+        if version.problem is not None or version.measured is None:
+            return
+        yield version.output.actuation(version.measured, worked_ms, version.restricted)
+
+
+def _discard_for_problem(storage: Storage[Any, Any], version: NewVersion) -> StepError:
+    """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
+    problem, asset, answer = version.problem, version.permitted.asset, version.output.answer
+    if problem is None:
+        raise ValueError(f"{asset} was not verified")
+    measured = storage.describe(version.staged)
+    # Before the node is asked: the version may hold what the permit withholds.
+    storage.discard(version.staged)
+    version.became = "discarded"
+    try:
+        with contextlib.suppress(*DENIED):
+            version.output.discard(measured, problem.cause)
+    except NodeError as exc:
+        return unanswered(
+            WriteRefused,
+            f"The new version of {asset} was discarded: {as_sentence(problem)} The node could not record"
+            " this",
+            exc,
+            answer,
+        )
+    text = (
+        f"The new version of {asset} was discarded: {as_sentence(problem)} The previous version is unchanged."
+    )
+    return WriteRefused(text, [problem.cause], answer)
+
+
+def _handle_failed_request(
+    asked: Sequence[NewVersion], measured: MeasuredVersion, error: NodeError
+) -> StepError:
+    """Note which versions have no record, and return the step's error. Versions that may have a record stay staged."""
+    output, asset = asked[0].output, asked[0].permitted.asset
+    what = f"{asset} was not recorded, so the previous version is unchanged"
+    if isinstance(error, DENIED):
+        for version in asked:
+            version.became = "not_recorded"
+        with contextlib.suppress(NodeError):
+            output.discard(measured, TermForm(error.code, message=format_clause(error.message)))
+    elif isinstance(error, NodeNotRunningError):
+        for version in asked[1:]:
+            version.became = "not_recorded"
+    else:
+        what = (
+            f"Cannot confirm that {asset} was recorded (the next step that reads or writes it will check"
+            " with the node)"
+        )
+    return unanswered(WriteRefused, what, error, output.answer)
+
+
+def _promote(
+    storage: Storage[Any, Any], versions: Sequence[NewVersion], promoted: Callable[[NewVersion], None]
+) -> None:
+    """Promote the recorded versions, discard dry runs and unrecorded versions, and leave unanswered versions staged.
+
+    If a promotion or the callback `promoted` fails, the other versions go on, and the first error is raised at the end.
+    """
+    in_place: list[NewVersion] = []
+    failures: list[FileError | StepError] = []
+    with storage.together() as store:
+        for version in versions:
+            if version.became in ("not_made", "not_recorded", "taken_away"):
+                store.discard(version.staged)
+            elif version.became == "not_in_place":
+                try:
+                    store.promote(version.slot, version.staged, version.sidecar)
+                    in_place.append(version)
+                except FileError as exc:
+                    failures.append(exc)
+    for version in in_place:
+        version.became = "kept_apart" if is_kept_apart(kept_in(version.output.answer)) else "promoted"
+        try:
+            promoted(version)
+        except (FileError, StepError) as exc:
+            failures.append(exc)
+    if failures:
+        raise failures[0]
+
+
+def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
+    """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
+    batch: list[ActuationForm] = []
+    size = 0
+    for form in islice(forms, 1 + STARTED_TOGETHER_MAX):
+        batch.append(form)
+        size += len(msgspec.json.encode(form))
+        if size > _FORMS_BYTES:
+            break
+    return batch
+
+
+def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
+    """Have the node record measured versions of one asset that are in their place already.
+
+    Raises:
+        NodeError: a version is not recorded. Those before it may be.
+    """
+    for version in versions:
+        version.measured = version.measured and version.output.indexed(version.measured)
+    while unrecorded := [version for version in versions if not version.actuation]:
+        form, *also = fitting_together(_actuation_forms(unrecorded, worked_ms))
+        output = unrecorded[0].output
+        answer = output.client.actuate(replace(form, also=also, partitioning=output.partitioning))
+        for version, recorded in zip(unrecorded, (answer, *answer.also), strict=False):
+            version.actuation, version.became = recorded.actuation, "promoted"
+            version.not_shared = answer.not_shared

@@ -1,0 +1,92 @@
+"""Words the log lines about the columns, rows and values that Comity has withheld or masked in a new version."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+
+from comity.node.client.export_schemas import ExportTerms
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, columns_of, for_columns, in_words
+from comity.protocol.serialization.name_escaping import asset_word, column_in_term
+from comity.steps.enforcement.column_names import any_case
+from comity.steps.enforcement.export_checks import columns_in_words, undecided_among
+from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, counts_persons
+from comity.steps.lifecycle.versions import NewVersion
+
+
+def _replacements_in_words(version: NewVersion) -> Iterator[str]:
+    withheld = version.restricted.columns_withheld if version.restricted is not None else ()
+    dropped = set(map(any_case, withheld))
+    for term in version.permitted.obligations:
+        if term.code not in REPLACEMENTS:
+            continue
+        columns = columns_of(term.parameters)
+        kept = [name for name in columns if any_case(name) not in dropped]
+        if kept == columns:
+            yield term.message
+        else:
+            phrases = (in_words(term.code, parameters) for parameters in for_columns(term.parameters, kept))
+            yield from (phrase if phrase.isprintable() else repr(phrase) for phrase in phrases)
+
+
+def _group_may_be_one_person(version: NewVersion) -> bool:
+    """Whether the permit's minimum for groups counts rows instead of persons, in a table that has subjects."""
+    has_minimum = any(term.code == MIN_GROUP_ROWS for term in version.permitted.obligations)
+    if not has_minimum or counts_persons(version.permitted):
+        return False
+    return bool(version.measured and version.measured.index)
+
+
+def withheld_sentences(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+    """Yield a log level and a sentence for each change to the partitions of one asset. No sentence shows a value."""
+    undeclared, withheld = set[str](), set[str]()
+    unlisted: dict[str, ExportTerms | None] = {}
+    rows, subject, typed = 0, "", asset_word(name)
+    changes: dict[str, None] = {}
+    for version in versions:
+        permitted = version.permitted
+        changes |= dict.fromkeys(_replacements_in_words(version))
+        if _group_may_be_one_person(version):
+            subject = column_in_term(version.declared.subject) or "COLUMN"
+        if version.restricted is not None:
+            rows += version.restricted.rows_withheld
+            gone = version.restricted.columns_withheld
+            unlisted |= dict.fromkeys(undecided_among(gone, permitted), permitted.export)
+            (undeclared if permitted.all_columns else withheld).update(set(gone) - unlisted.keys())
+    for change in changes:
+        yield (
+            logging.INFO,
+            f"The permit for {name} required Comity to {change}. To see the rule, run `comity why {typed}`.",
+        )
+    if subject:
+        sentence = (
+            f"{name} has a subject column, but min_group_rows counts rows, so a group could consist of a"
+            f" single person. Add `distinct={subject}` to the rule."
+        )
+        yield logging.WARNING, sentence
+    if export := next(iter(unlisted.values()), None):
+        sentence = (
+            f"{name} was written without the following columns, which are not in its `keep` allowlist:"
+            f" {columns_in_words(list(unlisted))}. To review them, run {export.review_for(list(unlisted))}."
+        )
+        yield logging.WARNING, sentence
+    if undeclared:
+        sentence = (
+            f"{name} was written without the following columns: {', '.join(sorted(undeclared))}. The permit"
+            " does not cover them, because neither the asset's definition nor the policy lists them. To"
+            " keep them, declare them in the asset's definition, or add them to `columns` in its policy"
+            " entry."
+        )
+        yield logging.WARNING, sentence
+    if withheld:
+        sentence = (
+            f"{name} was written without the following columns, which its permit does not allow:"
+            f" {columns_in_words(sorted(withheld))}. To see the rule, run `comity why {typed}`."
+        )
+        yield logging.INFO, sentence
+    if rows:
+        sentence = (
+            f"{'1 row was' if rows == 1 else f'{rows} rows were'} filtered out of {name}, as its permit"
+            f" requires. For details, run `comity withheld {typed}`."
+        )
+        yield logging.INFO, sentence

@@ -1,0 +1,227 @@
+"""Applies the rule against subtraction to all figures of one answer, and makes the answer's entry for the memory."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.structs import replace
+
+from comity.protocol.pooling.aggregates import Cause
+from comity.steps.pooling.count_ranges import ranges_of
+from comity.steps.pooling.layers import GROUPS, Array, Cells, Kind, Layer, Range, np, packed, unpacked
+from comity.steps.pooling.levels import split_by_value
+from comity.steps.pooling.measures import Measure
+from comity.steps.pooling.related_sums import RelatedSums
+from comity.steps.pooling.response_history import Entry, Memory, Numbering
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.pooling.span_cache import Spans
+from comity.steps.pooling.spans import Verdict
+
+_SIMILAR: Final = 1.5
+_FIRST: Final = 2**62
+"""The precedence of a table's total."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class Basis:
+    """The rows behind a figure in one span. `total` has the same rows of the whole table, in one cell.
+
+    If `cells` subdivide the figure's groups, `parent` maps each cell to its group, and all cells of a group must pass.
+    """
+
+    kind: Kind
+    cells: Cells
+    total: Cells
+    amounts: bytes = b""
+    parent: Array = None
+
+    @property
+    def groups(self) -> Array:
+        """The figure's group for each cell."""
+        return np.arange(self.cells.end) if self.parent is None else self.parent
+
+
+@dataclass(eq=False, slots=True)
+class Claim:
+    """A figure that has to pass in each of some spans. Its cells that are not `exact` any more get `causes`.
+
+    For a sum, `sum_of` has the measure's name and the basis in that measure's span.
+    """
+
+    bases: list[Basis]
+    exact: Array
+    causes: dict[int, Cause] = field(default_factory=dict[int, Cause])
+    sum_of: tuple[str, Basis] | None = None
+
+    def refuse(self, is_refused: Array, cause: Cause) -> None:
+        self.causes.update(dict.fromkeys(np.flatnonzero(self.exact & is_refused).tolist(), cause))
+        self.exact = self.exact & ~is_refused
+
+
+class Checker:
+    """Tests the figures of one answer. With `let_go`, neither earlier answers nor the table's total count."""
+
+    def __init__(
+        self, table: SiteTable, numbering: Numbering, memory: Memory, least: int, *, let_go: bool
+    ) -> None:
+        self._table, self._memory, self._let_go = table, memory, let_go
+        self._entry = Entry(
+            memory.name, numbering.ledger, numbering.person, least, memory.latest, let_go, [], {}, True
+        )
+        self._context = memory.context(self._entry)
+        memory.drafted_spans.clear()
+        self._planes: dict[Cells, Layer] = {}
+        self._amounts: dict[bytes, bytes] = {b"": b""}
+        self._solvable_rows: dict[Measure, Array] = {}
+
+    def entry(self) -> bytes:
+        return self._memory.encoded(self._entry)
+
+    def settle(self, claims: Sequence[Claim]) -> None:
+        """Test the claims, their groups first. Except for a total, a figure is recorded in all its spans or in none."""
+        kinds = dict.fromkeys(basis.kind for claim in claims for basis in claim.bases)
+        totals = {GROUPS: self._test(GROUPS, claims, with_total=not self._let_go)}
+        # The total of any other span has the total of the rows as its group.
+        totals |= {
+            kind: self._test(kind, claims, with_total=bool(totals[GROUPS]))
+            for kind in kinds
+            if kind != GROUPS
+        }
+        self._test_related_sums(claims)
+        for kind, total in totals.items():
+            self._entry.layers.extend([*total, *self._exact_layers(kind, claims).values()])
+
+    def ranges(self, claim: Claim) -> dict[int, Range]:
+        """The ranges for the cells of a count that are not exact."""
+        if not claim.causes:
+            return {}
+        layer = self._layer(claim.bases[-1], np.zeros_like(claim.exact))
+        earlier = [] if self._let_go else self._memory.layers(self._entry.ledger)
+        ranges = ranges_of(layer, claim.causes, claim.exact, [*earlier, *self._entry.layers], self._context)
+        self._entry.layers.append(replace(layer, ranges=ranges))
+        return ranges
+
+    def flag_solving_groups(self, category: Measure, groups: Cells) -> Array:
+        """Flag new groups whose counts could be combined with a sum of codes from before 0.6.0 to count a rare code."""
+        earlier = [] if self._let_go else self._memory.layers(self._entry.ledger)
+        if category not in self._solvable_rows:
+            table, is_solvable = self._table, np.zeros(self._table.rows, bool)
+            for old in (old for old in filter(category.kind("sum").includes, earlier) if not old.summed):
+                labels = unpacked(self._context.read(old.planes), old.end, len(self._context.owners))
+                labels = labels[table.numbers]
+                rows = np.flatnonzero(old.exact[labels] & table.filled[category.column.name])
+                cells = Cells.ordered(rows, labels[rows], table.person[rows], old.end)
+                is_solvable |= split_by_value(category, cells).flag_rare(self._context.least)[labels]
+            self._solvable_rows[category] = is_solvable
+        overlaps = groups.reduce(self._solvable_rows[category][groups.rows], np.logical_or)
+        if not overlaps.any():
+            return overlaps
+        released = [
+            checksum for old in filter(GROUPS.includes, earlier) for checksum in old.checksums[old.exact]
+        ]
+        return overlaps & ~np.isin(groups.reduce(self._table.mixed_numbers[groups.rows]), released)
+
+    def _test_related_sums(self, claims: Sequence[Claim]) -> None:
+        sums: dict[str, dict[Claim, Layer]] = {}
+        related: set[str] = set()
+        for claim in claims:
+            if claim.sum_of and claim.exact.any():
+                name, basis = claim.sum_of
+                if columns := self._table.relations.find_related(name):
+                    sums.setdefault(name, {})[claim] = self._layer(basis, claim.exact)
+                    related |= columns
+        if not sums:
+            return
+        self._entry = replace(self._entry, related=self._table.list_sum_families(related))
+        joint = RelatedSums(self._table, self._memory, self._context, let_go=self._let_go)
+        # Measures with released sums go first, so that a site keeps withholding the same measure.
+        for name in sorted(sums, key=lambda name: not joint.list_released(name)):
+            for claim, admitted in zip(sums[name], joint.admit(name, list(sums[name].values())), strict=True):
+                claim.refuse(~admitted, "values")
+
+    def _test(self, kind: Kind, claims: Sequence[Claim], *, with_total: bool) -> list[Layer]:
+        """Test all cells in one span, the largest first. Returns the layer of the table's total if that has passed."""
+        layers = self._exact_layers(kind, claims)
+        if not layers:
+            return []
+        basis = next(basis for claim in claims for basis in claim.bases if basis.kind == kind)
+        total = self._layer(
+            Basis(kind, basis.total, basis.total, basis.amounts), np.array([False, with_total])
+        )
+        # If the total is asked for, it stands only once.
+        tried = {basis.total: total} | layers
+        precedence = [np.full(2, _FIRST), *(_precedence(cells, claims) for cells in list(tried)[1:])]
+
+        def spans(*, is_fresh: bool) -> Spans:
+            return Spans(self._memory, self._context, kind, total.amounts, is_fresh=is_fresh)
+
+        earlier = spans(is_fresh=self._let_go)
+        verdicts = alone = earlier.verdicts(list(tried.values()), precedence)
+        places = {cells: place for place, cells in enumerate(tried) if cells in layers}
+        is_refused = any((verdicts[place] == Verdict.ISOLATES).any() for place in places.values())
+        if is_refused and not earlier.is_empty:
+            alone = spans(is_fresh=True).verdicts(list(tried.values()), precedence)
+        for claim in (claim for claim in claims if claim.exact.any()):
+            for basis in (basis for basis in claim.bases if basis.kind == kind):
+                place, groups = places[basis.cells], basis.groups
+                for cell in np.flatnonzero(claim.exact[groups] & (verdicts[place] > 0)).tolist():
+                    claim.exact[groups[cell]] = False
+                    claim.causes[int(groups[cell])] = _cause(verdicts[place][cell], alone[place][cell])
+        return [total] if total.exact[1] and verdicts[0][1] == Verdict.PASSES else []
+
+    def _exact_layers(self, kind: Kind, claims: Sequence[Claim]) -> dict[Cells, Layer]:
+        exact: dict[Cells, tuple[Basis, Array, Array]] = {}
+        for claim in (claim for claim in claims if claim.exact.any()):
+            for basis in (basis for basis in claim.bases if basis.kind == kind):
+                _, shown, summed = exact.get(basis.cells, (basis, False, False))
+                passed = claim.exact[basis.groups]
+                exact[basis.cells] = basis, passed | shown, (passed & bool(claim.sum_of)) | summed
+        return {cells: self._layer(*parts) for cells, parts in exact.items()}
+
+    def _layer(self, basis: Basis, exact: Array, summed: Array = None) -> Layer:
+        summed = np.zeros_like(exact) if summed is None else summed
+        cells, table = basis.cells, self._table
+        if cells not in self._planes:
+            labels = np.zeros(len(self._context.owners), cells.cell.dtype)
+            labels[table.numbers[cells.rows]] = cells.cell
+            totals = np.array(
+                [cells.sizes, cells.sizes, cells.reduce(table.mixed_numbers[cells.rows])], "<i8"
+            )
+            planes = self._store_array(packed(labels, cells.end))
+            self._planes[cells] = Layer((), "rows", planes, b"", totals.tobytes(), b"", bytes(cells.end), {})
+        if basis.amounts not in self._amounts:
+            self._amounts[basis.amounts] = self._store_array(basis.amounts)
+        plain = self._planes[cells]
+        counts = cells.persons if basis.kind.unit == "persons" else plain.sizes
+        return replace(
+            plain,
+            families=basis.kind.families,
+            unit=basis.kind.unit,
+            amounts=self._amounts[basis.amounts],
+            totals=np.array([plain.sizes, counts, plain.checksums], "<i8").tobytes(),
+            shown=exact.tobytes(),
+            summed=summed.tobytes() if basis.kind.unit == "values" else b"",
+        )
+
+    def _store_array(self, array: bytes) -> bytes:
+        name = hashlib.sha256(array).digest()
+        self._entry.arrays[name] = array
+        return name
+
+
+def _precedence(cells: Cells, claims: Sequence[Claim]) -> Array:
+    """The persons of each cell. The smallest similar groups of a measure count as equal, so sites lose the same one."""
+    persons = cells.persons
+    if not any(claim.bases[0].cells is cells for claim in claims if claim.bases and claim.bases[-1].amounts):
+        return persons
+    is_similar = persons <= _SIMILAR * persons[persons > 0].min()
+    return np.where(is_similar, persons[is_similar].max(), persons)
+
+
+def _cause(verdict: int, without_earlier_answers: int) -> Cause:
+    if verdict == Verdict.FULL:
+        return "full"
+    return "remainder" if without_earlier_answers == Verdict.ISOLATES else "earlier"

@@ -1,0 +1,50 @@
+"""Warns a site's operator about columns that will cost exact results or reveal rare values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from comity.protocol.pooling.aggregates import Group, Plan
+from comity.protocol.pooling.table_one import grouping_of
+from comity.protocol.pooling.terms import Column
+from comity.steps.pooling.site_table import SiteTable
+from comity.steps.tables.duckdb_types import quoted
+
+
+def describe_risks(table: SiteTable, least: int, excluded: Collection[str]) -> Iterator[str]:
+    """Yield warnings about the offered columns. `excluded` are the columns passed to `--without`."""
+    columns = [
+        column
+        for column in table.terms.columns
+        if column.name in table.filled and column.name not in excluded
+    ]
+    if keys := [column.name for column in columns if column.key and _has_small_group(table, column, least)]:
+        yield (
+            f"These keys have a value (or a missing value) that is shared by fewer than {least} people:"
+            f" {', '.join(keys)}. A query that groups by such a key may also have its next smallest group"
+            " withheld. Fix any missing values or typos before the first query. Requesters can infer these"
+            " people's values for other keys, so use --without to keep a column such as a rare diagnosis"
+            " private."
+        )
+    offered, reported = [column.name for column in columns], set[str]()
+    for name in (name for name in offered if name in table.measures and name not in reported):
+        if table.relations.find_relations(name, offered):
+            related = [other for other in offered if other in table.relations.find_related(name)]
+            reported.update(related)
+            yield (
+                f"These columns are linearly related: {', '.join(related)}. If their sums would differ by"
+                f" the values of fewer than {least} people, for example because of a dropout, the most"
+                " recently requested sum and mean are withheld. To avoid this, offer only rows that have"
+                " values in all of these columns."
+            )
+
+
+def _has_small_group(table: SiteTable, column: Column, least: int) -> bool:
+    """Return whether a category has a rare value. A quantity such as age is checked only for missing values."""
+    measure, name = table.measures.get(column.name), quoted(column.name)
+    is_category = measure is not None and measure.is_category
+    fallback = Group(name, column.type) if is_category else Group(f"{name} IS NULL", "boolean")
+    groups, _ = table.grouped(Plan(table.terms.name, (), "", grouping_of(column)[0] or (fallback,), ()))
+    rare_rows = int(groups.sizes[groups.persons < least].sum())
+    # A number that is rare in most rows is a quantity too, and queries will group it into bins.
+    return rare_rows > 0 and (column.type == "text" or 2 * rare_rows <= table.rows)

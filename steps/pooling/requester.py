@@ -1,0 +1,508 @@
+"""`comity.pool` and `comity pool`: ask the sites, wait for their answers, and pool them in a governed step."""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, replace
+from itertools import repeat
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from comity.node.client import (
+    InputForm,
+    NodeClient,
+    NodeError,
+    OutputForm,
+    ReadForm,
+    StepForm,
+    TermForm,
+    pool_client,
+)
+from comity.node.client.pool_schemas import (
+    CollectForm,
+    OfferedTable,
+    PooledForm,
+    QuestionEntry,
+    QuestionForm,
+    SiteAnswer,
+)
+from comity.node.client.step_schemas import ColumnNoteForm
+from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.exchange.sealing import heading_in
+from comity.protocol.pooling.aggregates import PADDED_SIZE, Answer, QuestionError
+from comity.protocol.pooling.display_tables import cut_dates, cut_notes
+from comity.protocol.pooling.files import POOLED_BYTES_KEPT, FiguresFile, Proof
+from comity.protocol.pooling.merging import pool_answers
+from comity.protocol.pooling.records import ORCHESTRATOR, POOLED_TYPE
+from comity.protocol.pooling.response_validation import decode_answer_file, require_fitting
+from comity.steps.evidence.measurement import measure_code, measure_context, own_distributions
+from comity.steps.lifecycle import permit_requests
+from comity.steps.lifecycle.errors import (
+    ReadRefused,
+    StepDeferred,
+    StepRefused,
+    WriteRefused,
+    refusing,
+    unanswered,
+)
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.node_access.governed_assets import governed_at
+from comity.steps.node_access.launch_tickets import who_asks
+from comity.steps.node_access.node_location import client_of, node_place
+from comity.steps.node_access.retrying_client import PatientClient
+from comity.steps.pooling import recording
+from comity.steps.pooling.compiler import CompiledQuestion, compile_question
+from comity.steps.pooling.result_table import ResultTable, require_runs, result_table
+from comity.steps.storage.interfaces import Slot
+from comity.steps.tables.duckdb_types import quoted
+from comity.steps.tables.formats import as_sentence
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from comity.steps.python_api.assets import StoreOrPath
+    from comity.steps.storage.store import Store
+
+WORK_S_MAX: Final = 3_600.0
+"""The longest wait for a site that says that it is working. The first question loads its table."""
+PAUSE_S: Final = 1.0
+"""Time between two requests to a site that waits or is offline."""
+DECISION_S: Final = 20.0
+"""The shortest wait for the decision on the step that pools."""
+RIVALS_MAX: Final = 8
+"""Other programs that may pool the same question at the same time. Only one of them can record the next version."""
+_OF_RIVAL: Final = ("slot_taken", "permit_used", "permit_of_another_run")
+STATES: Final = {
+    "answered": "has responded",
+    "working": "is running the query",
+    "waits": "is waiting",
+    "declined": "has declined",
+    "offline": "is offline",
+}
+
+OnSiteAnswer: TypeAlias = Callable[[str, SiteAnswer], None]
+log = logging.getLogger("comity")
+
+
+@dataclass(frozen=True, slots=True)
+class PoolRequest:
+    """A question, and the options of `pool`. `table` is the governed asset for the result, with its store.
+
+    `notes` are added to those of the result.
+    """
+
+    sql: str
+    sites: Sequence[str] = ()
+    partial: bool = False
+    by_site: bool = False
+    purpose: str = ""
+    credential: str = ""
+    wait_max_s: float = 0.0
+    with_proof: bool = False
+    table: tuple[Slot, Store] | None = None
+    run: str = ""
+    notes: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """A pooled result. `version` is the id of its figures, and `table_version` that of the governed table."""
+
+    question: QuestionEntry
+    sites: Mapping[str, SiteAnswer]
+    result: ResultTable
+    version: str
+    table_version: str
+    proof: Proof | None
+
+    @property
+    def cuts(self) -> dict[str, int]:
+        """The time of the data cut of each site that has answered; 0 if it has made none."""
+        return {site: answer.cut for site, answer in self.sites.items() if answer.state == "answered"}
+
+    @property
+    def cut_dates(self) -> dict[str, str | None]:
+        return cut_dates(self.cuts)
+
+
+def pool(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+    sql: str = "",
+    *,
+    describe: str = "",
+    by: str = "",
+    columns: Sequence[str] = (),
+    sites: Sequence[str] = (),
+    partial: bool = False,
+    by_site: bool = False,
+    asset: str = "",
+    store: StoreOrPath | None = None,
+    proof: Path | str | None = None,
+    purpose: str = "",
+    wait_max_s: float = 0.0,
+    coalition: str = "",
+    home: Path | str | None = None,
+    credential: str = "",
+) -> pd.DataFrame:
+    """Send a query to every site that offers a table, and return the pooled result as a DataFrame.
+
+    ```python
+    wards = comity.pool("SELECT ward, count(*) AS visits, avg(days) FROM visits GROUP BY ALL")
+    table_one = comity.pool(describe="visits", by="sex")
+    ```
+
+    The DataFrame's `attrs` contain `question` (the query's ID), `version` (the ID of the pooled result), `sites`,
+    `notes`, and `cuts` (the date of each site's data cut, or None if the site has no data cut).
+
+    Args:
+        sql: A single SELECT statement on one table. Prefix it with DESCRIBE to get descriptive statistics (a Table 1).
+        describe: The table to generate a Table 1 for, instead of running `sql`. The result has one row per statistic.
+        by: The key column to group a Table 1 by.
+        columns: The columns to include in a Table 1. Defaults to all columns. A column is omitted if any of the queried
+            sites doesn't offer it.
+        sites: The members to query. Defaults to all members that offer the table.
+        partial: Whether to continue without the sites that don't respond. If a site is missing, no aggregate is exact.
+        by_site: Whether to also include rows with each site's own aggregates.
+        asset: An asset name under which to also store the result, so that governed steps can read it. The sites become
+            owners of the asset.
+        store: The store for `asset`. Accepts the same values as `store` in `comity.step`.
+        proof: The path of a proof file to write for `comity verify`. The file contains each site's response.
+        purpose: The query's purpose. Defaults to the node's purpose, or to the coalition's purpose if it has only one.
+        wait_max_s: The maximum number of seconds to wait for pending or offline sites, up to 3,600.
+        coalition: The name of the coalition to query, if more than one defines the table.
+        home: The node directory. Defaults to `COMITY_HOME`, or to the node set in a worker's environment variables.
+        credential: The ID of an automation credential. Defaults to the node's credential.
+
+    Raises:
+        ConfigError: The query isn't supported as written, or an argument is invalid. Nothing was sent to the sites.
+        StepDeferred: A site hasn't responded. The error's `details` contain each site's status. Try again later.
+        StepRefused: The query, or the pooling of its responses, is not permitted.
+        NodeUnavailable: The node didn't respond.
+    """
+    node = node_place(home)
+    credential, requester = who_asks(credential, None, None, node)
+    if requester is not None:
+        raise ConfigError(
+            "Pooled queries require an automation credential and do not accept a launch ticket."
+        )
+    table, client = table_for(asset, store), client_of(node).within(coalition)
+    sql, notes = question_text(client, sql, describe, by, columns, sites)
+    request = PoolRequest(
+        sql, sites, partial, by_site, purpose, credential, wait_max_s, proof is not None, table, notes=notes
+    )
+    outcome = pooled(client, request, _log_state)
+    if proof is not None and outcome.proof is not None:
+        write_proof(outcome.proof, Path(proof))
+    return _frame_with_facts(outcome)
+
+
+def _frame_with_facts(outcome: Outcome) -> pd.DataFrame:
+    frame: pd.DataFrame = _frame(outcome.result.table)
+    frame.attrs.update(
+        question=outcome.question.question,
+        version=outcome.version,
+        sites=list(outcome.cuts),
+        cuts=outcome.cut_dates,
+        notes=list(outcome.result.notes),
+    )
+    return frame
+
+
+def _log_state(site: str, answer: SiteAnswer) -> None:
+    log.info("Comity: %s", site_state_text(site, answer))
+
+
+def _frame(table: Any) -> Any:
+    """The table in pandas. Counts stay integers even if one is missing."""
+    import pandas as pd
+
+    from comity.steps.tables.arrow import pa
+
+    return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype()}.get)
+
+
+def table_for(asset: str, store: StoreOrPath | None) -> tuple[Slot, Store] | None:
+    if not asset:
+        return None
+    from comity.steps.python_api.assets import Asset, store_at
+
+    return Asset(asset).slot, store_at(store)
+
+
+def write_proof(proof: Proof, path: Path) -> None:
+    """Only the owner can read the file. Raises: ConfigError: it cannot be written."""
+    try:
+        path.touch(0o600)
+        path.write_bytes(proof.written())
+    except OSError as exc:
+        raise ConfigError(f"Cannot write {path}: {exc.strerror}") from exc
+
+
+def site_state_text(site: str, answer: SiteAnswer) -> str:
+    return ": ".join(filter(None, (f"{site} {STATES[answer.state]}", answer.reason)))
+
+
+def question_text(
+    client: NodeClient, sql: str, describe: str, by: str, columns: Sequence[str], sites: Sequence[str]
+) -> tuple[str, list[str]]:
+    """The question, and notes on columns that a Table 1 leaves out. Raises: ConfigError: the options do not fit."""
+    if isinstance(sites, str):
+        raise ConfigError(f"`sites` must be a list of members. Use sites=[{sites!r}].")
+    if isinstance(columns, str):
+        raise ConfigError(f"`columns` must be a list of column names. Use columns=[{columns!r}].")
+    if bool(sql) == bool(describe):
+        raise ConfigError("Specify either a SELECT statement or a table to describe, but not both.")
+    if sql:
+        if by or columns:
+            raise ConfigError(
+                "`by` and `columns` apply only with `describe`. In a SQL query, use GROUP BY and the SELECT"
+                " list instead."
+            )
+        return sql, []
+    _, table = compiled_for(client, f"SELECT count(*) FROM {quoted(describe)}")  # noqa: S608  quoted
+    offers = [offer for offer in table.offers if offer.site in (sites or [offer.site])]
+    names, notes = list[str](), list[str]()
+    for name in columns or [column.name for column in table.terms.columns]:
+        if lacking := [offer.site for offer in offers if name.casefold() in map(str.casefold, offer.lacks)]:
+            notes.append(f"Column {name} was omitted, because it is not offered by {', '.join(lacking)}.")
+        else:
+            names.append(quoted(name))
+    if not names:
+        raise ConfigError(
+            f"The query was not sent, because no columns remain. {' '.join(notes)} Choose different sites."
+        )
+    items, group = ", ".join(names) if columns or notes else "*", f" GROUP BY {quoted(by)}" if by else ""
+    return f"DESCRIBE SELECT {items} FROM {quoted(table.terms.name)}{group}", notes  # noqa: S608  quoted
+
+
+def compiled_for(client: NodeClient, sql: str) -> tuple[CompiledQuestion, OfferedTable]:
+    """Raises: ConfigError: no site would answer the question as it is written."""
+    tables = pool_client.offered_tables(client)
+    try:
+        compiled = compile_question(sql, [table.terms for table in tables])
+        require_runs(compiled)
+    except QuestionError as exc:
+        raise ConfigError(f"The query was not sent: {exc}") from None
+    table, *others = (table for table in tables if table.terms.name == compiled.terms.name)
+    if others:
+        names = " and ".join(holder.coalition_name for holder in (table, *others))
+        raise ConfigError(f"{names} each have a table named {table.terms.name}. Choose one with --coalition.")
+    return compiled, table
+
+
+def pooled(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
+    """Ask, collect and pool. `on_answer` hears of each site when its state changes. Raises as `pool`."""
+    permit_requests.require_wait(request.wait_max_s)
+    for _ in range(RIVALS_MAX):
+        try:
+            return _pool_once(client, request, on_answer)
+        except StepRefused as exc:
+            if set(exc.codes).isdisjoint(_OF_RIVAL):
+                raise
+    return _pool_once(client, request, on_answer)
+
+
+def _pool_once(client: NodeClient, request: PoolRequest, on_answer: OnSiteAnswer) -> Outcome:
+    try:
+        if request.table is not None and not governed_at(client).name([request.table[0].name]):
+            raise ConfigError(
+                f"No policy is enforced for {request.table[0].name}, so the sites would not be recorded as"
+                " owners of downstream assets. Add it to [[assets]] in your policy, or take it out of audit"
+                " mode."
+            )
+        compiled, table = compiled_for(client, request.sql)
+        if compiled.plan.describes and request.by_site:
+            raise ConfigError(
+                "The query was not sent, because a Table 1 cannot be broken down by site. To describe a"
+                " single site, use --sites."
+            )
+        sites = sorted(set(request.sites)) or [offer.site for offer in table.offers]
+        form = QuestionForm(table.terms.name, request.sql.strip(), sites, request.purpose, request.credential)
+        question = pool_client.ask(client.within(table.coalition), form)
+        with ThreadPoolExecutor(len(sites) + 1) as threads:
+            # The packages are measured while the sites work.
+            packages = threads.submit(own_distributions)
+            states = _await_sites(client, question, sites, request.wait_max_s, on_answer, threads)
+            answered = {site: answer for site, answer in states.items() if answer.state == "answered"}
+            if not (answered and request.partial):
+                _require_all(question, states)
+            packages.result()
+            course = _begin_step(PatientClient(client, 0.0), request, compiled, question, answered)
+            forms = (CollectForm(question.question, site, course.answer.intent) for site in answered)
+            fetched = dict(
+                zip(answered, threads.map(pool_client.collect, repeat(client), forms), strict=True)
+            )
+        _require_all(question, fetched)
+        files = {site: _verified_file(course, answer) for site, answer in fetched.items()}
+        outcome = _pool_and_record(course, request, compiled, question, states | fetched, files)
+    except NodeError as exc:
+        raise unanswered(StepRefused, "The pooled query failed", exc) from exc
+    basis = f"The result is based on data from {', '.join(files)}."
+    if unasked := ", ".join(member for member in table.partners if member not in sites):
+        basis += f" It does not include data from {unasked}."
+    notes = (basis, *cut_notes(outcome.cuts), *request.notes, *outcome.result.notes)
+    return replace(outcome, result=replace(outcome.result, notes=notes))
+
+
+def _await_sites(
+    client: NodeClient,
+    question: QuestionEntry,
+    sites: Sequence[str],
+    wait_max_s: float,
+    on_answer: OnSiteAnswer,
+    threads: ThreadPoolExecutor,
+) -> dict[str, SiteAnswer]:
+    began, states = time.monotonic(), dict[str, SiteAnswer]()
+
+    def collect(site: str) -> None:
+        answer = pool_client.collect(client, CollectForm(question.question, site))
+        if answer != states.get(site):
+            on_answer(site, answer)
+        states[site] = answer
+
+    patience = {"working": WORK_S_MAX, "waits": wait_max_s, "offline": wait_max_s}
+    pending = sites
+    while pending:
+        round_ends = time.monotonic() + PAUSE_S
+        list(threads.map(collect, pending))
+        pending = [site for site in sites if time.monotonic() < began + patience.get(states[site].state, 0.0)]
+        time.sleep(max(0.0, round_ends - time.monotonic()) if pending else 0.0)
+    return dict(sorted(states.items()))
+
+
+def _require_all(question: QuestionEntry, states: Mapping[str, SiteAnswer]) -> None:
+    causes = [
+        TermForm(
+            "answer_missing", {"member": site, "state": answer.state}, message=site_state_text(site, answer)
+        )
+        for site, answer in states.items()
+        if answer.state != "answered"
+    ]
+    if causes:
+        text = f"Query {question.question[:16]} has no result: {permit_requests.listed(causes)}."
+        raise StepDeferred(text, causes, details={site: answer.state for site, answer in states.items()})
+
+
+def _begin_step(
+    client: PatientClient,
+    request: PoolRequest,
+    compiled: CompiledQuestion,
+    question: QuestionEntry,
+    answered: Mapping[str, SiteAnswer],
+) -> Course:
+    """Have the step decided that reads the answers, and begin it."""
+    outputs = [recording.output_form(question.pooled_asset, POOLED_TYPE, compiled.plan, {})]
+    if request.table is not None:
+        empty = Answer(compiled.plan, compiled.terms.least_group, (), parts=((),) * len(compiled.plan.parts))
+        blank = result_table(compiled, dict.fromkeys(answered, empty), by_site=request.by_site)
+        names, used = blank.table.column_names, compiled.plan.columns
+        # A column under another name may be computed from any column of the question.
+        own = () if compiled.plan.describes else used
+        notes = [ColumnNoteForm(name, sources=list(used)) for name in names if used and name not in own]
+        slot, store = request.table
+        outputs.append(OutputForm(slot.name, "", names, reversible=store.versions > 0, column_notes=notes))
+    form = StepForm(
+        orchestrator=ORCHESTRATOR,
+        run=request.run or str(uuid.uuid4()),
+        step="pool",
+        job=question.table,
+        code=question.question,
+        outputs=outputs,
+        inputs=[InputForm(answer.asset) for answer in answered.values()],
+        purpose=question.purpose,
+        credential=question.credential,
+        context=measure_context(measure_code(Path(__file__).parent)),
+        wait_s=permit_requests.FIRST_WAIT_S,
+        together=True,
+    )
+    wait_s = max(request.wait_max_s, DECISION_S)
+    answer = permit_requests.decided(
+        client, form, wait_s, lambda _, needs, __: client.warn(f"The pooled query is waiting for {needs}.")
+    )
+    if answer.outcome not in permit_requests.PERMITTED:
+        raise permit_requests.not_permitted(
+            form.step, answer, wait_s, "Run the query again once that requirement is met."
+        )
+    course = Course(
+        client, form, answer, copied_from={question.pooled_asset}, sealable={question.pooled_asset}
+    )
+    recording.require_whole(course, course.permitted(question.pooled_asset, ""))
+    if request.table is not None:
+        with refusing(WriteRefused, f"{request.table[0].name} was not written", answer):
+            course.require_place(request.table[1], [request.table[0]])
+    course.start(course.all_permitted(), has_read=True)
+    return course
+
+
+def _verified_file(course: Course, answer: SiteAnswer) -> FiguresFile:
+    """The file of an answer in clear, if it is the version that the permit names."""
+    file = answer.file or FiguresFile(b"")
+    read = course.client.read(ReadForm(course.answer.intent, answer.asset, file.digest.hex(), PADDED_SIZE))
+    if not read.admitted:
+        raise ReadRefused(
+            f"Cannot read {answer.asset}: {permit_requests.listed(read.causes)}.", read.causes, course.answer
+        )
+    try:
+        return pool_client.unsealed(file, course.key_of(heading_in(file.content))) if file.is_sealed else file
+    except DecodeError as exc:
+        raise _unreadable(answer.asset, str(exc)) from exc
+
+
+def _decoded(site: str, file: FiguresFile, compiled: CompiledQuestion) -> Answer:
+    try:
+        answer = decode_answer_file(file.content)
+        require_fitting(compiled.terms, compiled.plan, answer)
+    except DecodeError as exc:
+        raise _unreadable(f"the response from {site}", str(exc)) from exc
+    return answer
+
+
+def _unreadable(what: str, reason: str) -> ReadRefused:
+    text = f"Cannot pool {what}: {as_sentence(reason)} Run the query with only the other sites."
+    return ReadRefused(text, [TermForm("data_unreadable", message=text)])
+
+
+def _pool_and_record(
+    course: Course,
+    request: PoolRequest,
+    compiled: CompiledQuestion,
+    question: QuestionEntry,
+    states: Mapping[str, SiteAnswer],
+    files: dict[str, FiguresFile],
+) -> Outcome:
+    answers = {site: _decoded(site, file, compiled) for site, file in files.items()}
+    missing = tuple(site for site in states if site not in files)
+    try:
+        figures = recording.with_new_salt(msgspec.json.encode(pool_answers(compiled.terms, answers, missing)))
+        result = result_table(compiled, answers, missing, by_site=request.by_site)
+    except QuestionError as exc:
+        raise ConfigError(str(exc)) from None
+    except DecodeError as exc:
+        raise _unreadable("one of the responses", str(exc)) from exc
+    version, stored = recording.record(
+        course, course.permitted(question.pooled_asset, ""), figures, POOLED_TYPE
+    )
+    form = PooledForm(
+        version, stored if len(stored.content) <= POOLED_BYTES_KEPT else None, request.with_proof
+    )
+    bundle = pool_client.keep_pooled(course.client, form).bundle
+    proof = Proof(bundle, figures.salt, files, missing) if bundle else None
+    outcome = Outcome(question, states, result, version, "", proof)
+    if request.table is None:
+        return outcome
+    from comity.steps.lifecycle.staged_output import StagedOutput
+    from comity.steps.lifecycle.withheld_messages import withheld_sentences
+
+    slot, store = request.table
+    output = StagedOutput(course, store, {slot: _frame(result.table)})
+    with closing(output), refusing(WriteRefused, f"{slot.name} was not written", course.answer):
+        versions = output.write()
+    for _, sentence in withheld_sentences(slot.name, versions):
+        course.client.warn(sentence)
+    return replace(outcome, table_version=versions[0].actuation)

@@ -1,0 +1,189 @@
+"""Reads, writes and checks an asset of `comity.step` with `table=`, and refuses a query of undeclared inputs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+from comity.node.client import NodeError, NotFoundError, PermittedOutput
+from comity.node.client.step_schemas import DatasetForm, TableReadForm
+from comity.protocol.serialization.name_escaping import parts_of
+from comity.steps.engines.adapters.spark import Spark
+from comity.steps.engines.connections import PartitionFilter, Target, opened
+from comity.steps.engines.contents import recorded_content
+from comity.steps.engines.exports import noting
+from comity.steps.engines.publishing import PublishResult, publish, require_publishable
+from comity.steps.engines.query_parsing import tables_read
+from comity.steps.engines.reading import loaded_as, some_rows
+from comity.steps.engines.step_written_tables import TableBefore, look_after, look_before, require_checkable
+from comity.steps.engines.table import Query, Table
+from comity.steps.lifecycle.engine_output import EngineOutput
+from comity.steps.lifecycle.errors import WriteRefused, unanswered
+from comity.steps.lifecycle.exports import in_audit_mode
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.project_stores.spark_frames import as_query
+from comity.steps.project_stores.stored_content import UNREAD, KeptInput
+from comity.steps.python_api.assets import Asset
+from comity.steps.python_api.location_base import Place
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
+from comity.steps.tables.arrow import arrow_table
+from comity.steps.tables.formats import is_batch_frame, unwritable
+
+
+class InEngine(Place):
+    """A table that Comity fills from a query, or that the block writes by itself. `inputs` are those of its step."""
+
+    def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
+        super().__init__(asset)
+        self._known = {known.name: known.table for known in (*inputs, asset) if known.table is not None}
+        self._table = table
+        self._query: Any = None
+        self._before = TableBefore()
+        column = table.partition_column
+        self._belongs: PartitionFilter = {column: asset.partition} if column and asset.partition else {}
+        self._parts = {asset.partition: self._belongs}
+
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        def content(partition: str) -> tuple[MeasuredVersion, object]:
+            is_verified = self.is_partners or course.verifies(self.name)
+            media_type = course.recorded_as(self.name, partition) if is_verified else ""
+            if not (loads or media_type):
+                return UNBOUND, UNREAD
+            if loads and partition and not self._belongs:
+                text = (
+                    f"No partition column is configured for {self._table}. Specify it in `partition_column`."
+                )
+                raise unwritable("partitions_not_mapped", text)
+            with opened(self._table, self.asset.name) as target:
+                if loads:
+                    return loaded_as(target, self._belongs, media_type)
+                return recorded_content(target, self._belongs, media_type), UNREAD
+
+        return KeptInput(self.name, content, partners=self.is_partners)
+
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return arrow_table(version.content)
+
+    def frame(self, read_version: Callable[[], StoredVersion[Any]]) -> Any:
+        with opened(self._table, self.asset.name) as target:
+            if not isinstance(target.engine, Spark):
+                return super().frame(read_version)
+            # The table was verified before the block.
+            with target.engine.shielded(f"Cannot read {target}"):
+                return target.engine.frame(target.rows(self._belongs))
+
+    def require_room(self, course: Course) -> None:
+        self.require_in_place(course, f"writing to {self._table}")
+        permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
+        if not self.asset.writes_itself:
+            with opened(self._table, self.asset.name) as target:
+                require_publishable(target, permitted, self._parts)
+        elif permitted is not None:
+            require_checkable(permitted, self.asset.columns or ())
+            with opened(self._table, self.asset.name) as target:
+                keys = (output.partition for output in course.form.outputs if output.asset == self.name)
+                also = [dict.fromkeys(self._belongs, key) for key in keys if key != self.asset.partition]
+                self._before = look_before(target, permitted, self._parts, _table_names(course), also)
+
+    def table_of(self, value: object) -> object:
+        if self.asset.writes_itself:
+            raise unwritable(
+                "not_a_table",
+                "The asset has writes_itself=True, so your code must write its table directly instead of"
+                " calling write().",
+            )
+        if not isinstance(value, Query) and not is_batch_frame(value):
+            message = f"Expected a comity.Query for {self._table}, got {type(value).__name__}."
+            raise unwritable(
+                "not_a_table", f"{message} To store a DataFrame, specify `load` and `save` for the asset."
+            )
+        return value
+
+    def write(self, course: Course, table: object) -> None:
+        del course
+        self._query = table
+
+    def commit(self, course: Course) -> NewVersion | None:
+        if course.has_permit:
+            return _TableOutput(course, self, self._query).write()[0]
+        if self._query is not None:
+            self.publish(course, None)
+        return None
+
+    def publish(self, course: Course, permitted: PermittedOutput | None) -> PublishResult:
+        export = permitted or in_audit_mode(course.answer, self.name)
+        # A frame of Spark is noted when it is handed over.
+        noted = noting(export if isinstance(self._query, Query) else None, course.exports.note)
+        with noted as note, opened(self._table, self.asset.name) as target, ExitStack() as stack:
+            query = self._query
+            if isinstance(query, Query):
+                self._require_declared(course, target, query)
+            else:
+                query = stack.enter_context(as_query(query, target))
+            return publish(target, query, permitted, self._parts, self.asset.subject, note)
+
+    def look(self, course: Course, permitted: PermittedOutput) -> dict[str, MeasuredVersion]:
+        with opened(self._table, self.asset.name) as target:
+            return look_after(
+                target, permitted, self._parts, self.asset.subject, self._before, _table_names(course)
+            )
+
+    def some_rows(self) -> object:
+        with opened(self._table, self.asset.name) as target:
+            return some_rows(target)
+
+    def _require_declared(self, course: Course, target: Target, query: Query) -> None:
+        """Refuse a query that reads the table of a governed asset which is no input, and warn of other tables."""
+        engine, read = target.engine, tables_read(target, query.sql)
+        for name in sorted(read.difference(target.among(read, self._known).values())):
+            reads = (
+                f"The query for {self.asset.name} reads {engine.named(name)}, which is not a declared input"
+            )
+            if assets := _undeclared_assets_in(course, replace(target, name=name).dataset()):
+                cure = f"That table contains governed data. Add {', '.join(assets)} to inputs=[...]."
+                raise unwritable("query_invalid", f"{reads}. {cure}")
+            if course.has_permit:
+                target.warn(f"{reads}. That table's columns have no data classes or lineage.")
+
+    def drop(self) -> None:
+        self._query = None
+
+
+class _TableOutput(EngineOutput):
+    def __init__(self, course: Course, place: InEngine, query: object) -> None:
+        super().__init__(course, [place.asset.slot], query)
+        self._place = place
+
+    def describe(self, value: object) -> object:
+        return self._place.some_rows() if value is None else value
+
+    def publish(self) -> PublishResult:
+        return self._place.publish(self.course, self.permitted[0])
+
+    def look(self) -> dict[str, MeasuredVersion]:
+        return self._place.look(self.course, self.permitted[0])
+
+
+def _undeclared_assets_in(course: Course, dataset: DatasetForm | None) -> list[str]:
+    """The governed assets that the node knows in a table, if the step declares none of them."""
+    if dataset is None:
+        return []
+    inputs = sorted({entry.asset for entry in course.form.inputs})
+    outputs = sorted({entry.asset for entry in course.form.outputs})
+    try:
+        return course.client.table_read(TableReadForm(dataset, inputs, outputs)).undeclared
+    except NotFoundError:
+        # An earlier release of the node does not know this request.
+        return []
+    except NodeError as exc:
+        raise unanswered(WriteRefused, "Cannot look up the tables that the query reads", exc) from exc
+
+
+def _table_names(course: Course) -> list[str]:
+    """The last parts of the names of a step's assets. Tables with these names are not child tables."""
+    assets = [entry.asset for entry in course.form.inputs] + [entry.asset for entry in course.form.outputs]
+    return [parts_of(asset)[-1] for asset in assets]

@@ -1,0 +1,203 @@
+"""Picks the place of each asset of `comity.step`, and reads and writes those in Comity's stores.
+
+The other places are imported when an asset needs them, because each step may be a new process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from comity.node.client import TermForm
+from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
+from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.name_escaping import has_member
+from comity.steps.lifecycle.errors import WriteRefused, missing
+from comity.steps.lifecycle.staged_output import StagedOutput
+from comity.steps.lifecycle.step_lifecycle import Course
+from comity.steps.lifecycle.versions import NewVersion
+from comity.steps.node_access.asset_names import is_own
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_location import NodePlace
+from comity.steps.python_api.assets import DEFAULT_STORE, Asset, StoreOrPath, store_at
+from comity.steps.python_api.location_base import Place
+from comity.steps.storage.declared_columns import DeclaredColumns
+from comity.steps.storage.files.store import Files
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.interfaces import StoredVersion
+from comity.steps.storage.store import Store
+from comity.steps.tables.data_frames import in_kind, kind_of, own_copy
+from comity.steps.tables.formats import FORMATS
+
+log = logging.getLogger("comity")
+
+
+class InStore(Place):
+    """An asset in one of Comity's stores."""
+
+    def __init__(self, asset: Asset, store: Store) -> None:
+        super().__init__(asset)
+        self._store = store
+        self._output: StagedOutput | None = None
+        self._ungoverned: Any = None
+
+    @property
+    def store(self) -> Store:
+        return self._store
+
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del course, loads
+        return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
+
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return self._store.parsed(version, partners=self.is_partners)
+
+    def require_room(self, course: Course) -> None:
+        course.require_place(self._store, [self.asset.slot])
+
+    def write(self, course: Course, table: object) -> None:
+        if not course.has_permit:
+            taken = table if self._store.is_written(table) else in_kind(own_copy(table), kind_of(table))
+            self._ungoverned = self._store.prepare_ungoverned(taken)
+            return
+        declared = DeclaredColumns(subject=self.asset.subject)
+        self._output = StagedOutput(course, self._store, {self.asset.slot: table}, lambda _: declared)
+        self._output.hand_over()
+
+    def verify(self, course: Course) -> NewVersion | None:
+        del course
+        if self._output is None:
+            return None
+        self._output.check()
+        return next((version for version in self._output.versions if version.problem is not None), None)
+
+    def commit(self, course: Course) -> NewVersion | None:
+        del course
+        if self._output is None:
+            with self._store.in_place.together() as storage:
+                storage.put(self.asset.slot, self._ungoverned)
+            return None
+        self._output.record()
+        return self._output.versions[0]
+
+    def drop(self) -> None:
+        output, self._output, self._ungoverned = self._output, None, None
+        if output is not None:
+            with closing(output):
+                output.discard()
+
+
+class FromWriter(Place):
+    """A partner's asset that its writer's node sends. `limits` is the store whose limit for partners' tables holds."""
+
+    def __init__(self, asset: Asset, limits: Store) -> None:
+        super().__init__(asset)
+        self._files = limits if isinstance(limits, Files) else Files(DEFAULT_STORE)
+
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del loads
+        return course.shared_input(self.name, [self.asset.partition], self._files.partner_bytes_max)
+
+    def parsed(self, version: StoredVersion[Any]) -> object:
+        return self._files.parsed(version, partners=True)
+
+    def write(self, course: Course, table: object) -> None:
+        del course, table
+        raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
+
+    def commit(self, course: Course) -> NewVersion | None:
+        del course
+        raise ConfigError(f"Cannot write {self.name}, because it is a partner's asset.")
+
+    def drop(self) -> None:
+        """Do nothing: it is never an output."""
+
+
+def places_of(
+    inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodePlace | None
+) -> tuple[list[Place], list[Place]]:
+    """The places of the inputs and of the outputs. Under the rules of a local node, results stay in its folder.
+
+    Raises:
+        ConfigError: there is no asset, or an output has no place of its own.
+        InputMissing: under a local node, a partner's asset has no made-up rows.
+    """
+    if not inputs and not outputs:
+        raise ConfigError("A step must have at least one input or output.")
+    files = [Path(asset.file).resolve() for asset in outputs if asset.file is not None]
+    if len(set(files)) < len(files):
+        raise ConfigError(
+            "Several outputs use the same file. Specify a separate file for each output and partition."
+        )
+    for asset in outputs:
+        if asset.load is not None and asset.save is None:
+            raise ConfigError(f"Output {asset.name} specifies `load` without `save`. Add a `save` function.")
+    default = store_at(store)
+    if isinstance(node, LocalNode) and node.ruled:
+        from comity.steps.python_api.unstaged_locations import WithLocalNode
+
+        reading = [_local_input(asset, default, node) for asset in inputs]
+        if tables := [output.table for output in outputs if output.table is not None]:
+            text = (
+                "A local node that enforces a policy stores all results in its own directory. It cannot"
+                f" write to {tables[0]}, which may contain production data."
+            )
+            raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
+        return reading, [WithLocalNode(asset, node.data) for asset in outputs]
+    reading = [_input_place(asset, default, node) for asset in inputs]
+    return reading, [_own_place(asset, default, inputs) for asset in outputs]
+
+
+def _input_place(asset: Asset, default: Store, node: NodePlace | None) -> Place:
+    place = _own_place(asset, default)
+    if not place.is_partners or place.store is None:
+        return place
+    if place.store.has_location_for(asset.name):
+        return place
+    # The step reads the list again, and reports if it cannot.
+    with suppress(ConfigError):
+        place.is_partners = not is_own(asset.name, read_governed_assets(node))
+    return FromWriter(asset, place.store) if place.is_partners else place
+
+
+def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:
+    if asset.table is not None:
+        from comity.steps.python_api.engine_location import InEngine
+
+        return InEngine(asset, asset.table, inputs)
+    if asset.load is not None:
+        from comity.steps.python_api.unstaged_locations import WithCaller
+
+        return WithCaller(asset, asset.load)
+    return InStore(asset, asset.store_or(default))
+
+
+def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
+    """The place of an input. A local node has records only of its own results, and never reads partners' data."""
+    from comity.steps.python_api.unstaged_locations import WithLocalNode
+
+    if has_member(asset.name):
+        samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
+        sample = next((file for file in samples if file.is_file()), None)
+        if sample is None:
+            text = (
+                f"{asset.name} is a partner's asset, which can be read only through your organization's"
+                f" node. To develop without that node, put sample rows in {samples[-1]} (or a .parquet file"
+                " with the same name)."
+            )
+            raise missing(text, asset.name)
+        place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
+    elif (place := WithLocalNode(asset, node.data)).file.is_file():
+        return place
+    else:
+        place = _own_place(asset, default)
+    log.warning(
+        "Comity: %s was not produced under the local node, so it is read without verification, and no data"
+        " classes are inherited from it.",
+        asset.name,
+    )
+    place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
+    return place

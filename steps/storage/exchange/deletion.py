@@ -1,0 +1,127 @@
+"""Deletes partners' copies of out-of-date versions from shared folders and buckets, and tells the node.
+
+Sidecars say which version a copy is, so no table is opened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from comity.node.client import NodeClient
+from comity.node.client.governance_schemas import EVERYBODY, DeletionForm, OldVersion
+from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.storage.disk.asset_folder import sidecar_of
+from comity.steps.storage.disk.file_system import flush_folder
+from comity.steps.storage.exchange.bucket import BucketExchange, BucketUnavailableError
+from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
+from comity.steps.storage.exchange.settings import SharedLocations
+from comity.steps.storage.generations import actuation_in
+from comity.steps.storage.interfaces import FileError, disk_errors
+
+
+def delete_copies(
+    client: NodeClient, shared: SharedLocations, names: Sequence[str], own: Path, old: Sequence[OldVersion]
+) -> int:
+    """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
+
+    Args:
+        names: the names that the copy can have.
+        own: the own file, whose lock keeps writers of copies away.
+
+    Raises:
+        FileError: a location refuses, is not given any more, or has a copy of which no sidecar tells the version.
+        NodeError: the node does not answer.
+    """
+    for member in {member for version in old for member in version.copied_to} & shared.locations.keys():
+        _require_mounted(shared.locations[member], old[0].asset)
+    # A store that has lost its folder writes no copy of it.
+    with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
+        deleted = _delete_everywhere(shared, names, old)
+    for old_version in old:
+        # The record says that no copy is left anywhere.
+        if shared.locations.keys() >= set(old_version.copied_to):
+            client.deleted(DeletionForm(old_version.actuation, "exchange", deleted[old_version]))
+    if unseen := sorted({member for copy in old for member in copy.copied_to} - shared.locations.keys()):
+        whom = ", ".join("all partners" if member == EVERYBODY else member for member in unseen)
+        raise FileError(
+            f"Cannot delete the out-of-date copy of {old[0].asset} for {whom}, because its location is no"
+            " longer in `exchange`. Create a comity.Files without `publish`, include every location that"
+            " the asset was copied to, and call copy_approved() on it once."
+        )
+    return deleted.total()
+
+
+def _delete_everywhere(
+    shared: SharedLocations, names: Sequence[str], old: Sequence[OldVersion]
+) -> Counter[OldVersion]:
+    """A location that refuses keeps no other copy from being deleted. Raises the first refusal at the end."""
+    deleted, refusals = Counter[OldVersion](), list[FileError]()
+    for exchange in shared.locations.values():
+        for name in names:
+            try:
+                deleted.update(_delete(exchange, name, old))
+            except BucketUnavailableError as outage:
+                refusals.append(outage)
+                break
+            except FileError as refusal:
+                refusals.append(refusal)
+    if refusals:
+        raise refusals[0]
+    return deleted
+
+
+def _require_mounted(exchange: Exchange, asset: str) -> None:
+    """Comity leaves the folders of its copies in place. An empty location is a share that is not mounted."""
+    root = exchange.root if isinstance(exchange, FolderExchange) else None
+    if root is not None and root.is_dir() and not any(root.glob("*")):
+        raise FileError(
+            f"{root} is empty, but Comity has a record of copying {asset} there. Check that it is mounted."
+            f" If the copies really are gone, create the directory {root / AssetName.of_id(asset).member}"
+        )
+
+
+def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:
+    """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
+    record = actuation_in(exchange.sidecar(name) or b"")
+    slot = (record[1].asset, record[1].partition, record[1].generation) if record is not None else None
+    current = next((copy for copy in old if (copy.asset, copy.partition, copy.generation) == slot), None)
+    if isinstance(exchange, BucketExchange):
+        # A new version may have the same bytes.
+        kept = record[1].content.digest.hex() if record is not None and current is None else ""
+        versions = {copy.digest: copy for copy in (*old, *filter(None, [current])) if copy.digest != kept}
+        yield from map(
+            versions.__getitem__, exchange.delete(name, versions, with_sidecar=current is not None)
+        )
+    elif isinstance(exchange, FolderExchange):
+        if record is None and exchange.has(name):
+            raise FileError(
+                f"{exchange.where(name)} may be out of date, but it has no valid sidecar file to identify"
+                " its version. Delete it manually."
+            )
+        if not exchange.root.is_dir():
+            raise FileError(
+                f"{exchange.address} does not exist, so the out-of-date copies in it were not deleted."
+            )
+        if current is not None and _unlink(exchange.root, exchange.root / name):
+            yield current
+
+
+def _unlink(root: Path, path: Path) -> bool:
+    """Delete a copy, and then its sidecar. Returns whether the copy was there."""
+    was_there = False
+    # A link in a shared folder could lead to the organization's own files.
+    if not path.parent.resolve().is_relative_to(root.resolve()):
+        raise FileError(
+            f"The out-of-date copy {path} was not deleted, because its path contains a symbolic link that"
+            f" points outside {root}."
+        )
+    with disk_errors(f"Cannot delete the out-of-date copy {path}"):
+        with contextlib.suppress(FileNotFoundError):
+            path.unlink()
+            was_there = True
+        sidecar_of(path).unlink(missing_ok=True)
+        flush_folder(path.parent)
+    return was_there

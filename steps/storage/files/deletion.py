@@ -1,0 +1,133 @@
+"""Finds and deletes own files of old versions, for `comity node prune --out-of-date`. It opens only sidecars."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from comity.node.client import NodeClient
+from comity.node.client.governance_schemas import DeletionForm, OldVersion
+from comity.steps.storage.disk.asset_folder import (
+    NEXT_FOLDER,
+    VERSIONS_FOLDER,
+    actuation_beside,
+    beside_sidecars,
+    results_folder,
+    sidecar_of,
+    unfinished,
+)
+from comity.steps.storage.disk.file_system import flush_folder
+from comity.steps.storage.disk.locks import folder_lock, salt_of
+from comity.steps.storage.interfaces import FileError
+
+Key = tuple[str, str, int]
+"""Asset, partition and generation. The records of a version in several coalitions have the same."""
+
+
+@dataclass(slots=True)
+class OldFiles:
+    """The files of one version in a folder.
+
+    Attributes:
+        paths: those with a sidecar.
+        results: those that were kept for an approval.
+        doubt: why the sidecars may not tell which files are old. Then nothing of the version is deleted.
+    """
+
+    version: OldVersion
+    paths: list[Path] = field(default_factory=list[Path])
+    results: list[Path] = field(default_factory=list[Path])
+    doubt: str = ""
+
+    def places(self) -> list[str]:
+        return [str(path) for path in (*self.paths, *self.results)]
+
+    def delete(self, client: NodeClient) -> int:
+        """Delete the files, and have their number recorded. The sidecars go last, so that a second try finds them.
+
+        Raises:
+            FileError: the disk refuses.
+            NodeError: the node does not answer.
+        """
+        files = 0
+        try:
+            for path in (*self.results, *self.paths):
+                files += self._unlink(path, path)
+            client.deleted(DeletionForm(self.version.actuation, "store", files))
+            for path in self.paths:
+                self._unlink(path, sidecar_of(path))
+        except OSError as exc:
+            raise FileError(f"Cannot delete {exc.filename}: {exc.strerror}") from exc
+        return files
+
+    def _unlink(self, path: Path, file: Path) -> bool:
+        """Delete one file, unless a writer has put another version at `path` since the list was made."""
+        with folder_lock(path.parent if _is_in_place(path) else path.parent.parent):
+            is_same = path in self.results or _key_at(path) == key_of(self.version)
+            if not is_same or not file.is_file():
+                return False
+            if path not in self.results and (doubt := _doubt(path, self)):
+                raise FileError(doubt)
+            file.unlink()
+            salt_of(file).unlink(missing_ok=True)
+            flush_folder(file.parent)
+            return True
+
+
+def key_of(version: OldVersion) -> Key:
+    return version.asset, version.partition, version.generation
+
+
+def old_files(
+    root: Path, old: Mapping[Key, OldVersion], waiting: Collection[tuple[str, str, str]]
+) -> list[OldFiles]:
+    """The old versions of those partitions that a folder has files of. A version may have no file left.
+
+    Args:
+        waiting: asset, partition and digest of the results that are still kept. They may have the bytes of an old one.
+
+    Raises:
+        FileError: a folder cannot be listed.
+    """
+    of_slot: dict[tuple[str, str], list[OldFiles]] = {}
+    for version in sorted(old.values(), key=key_of):
+        of_slot.setdefault(key_of(version)[:2], []).append(OldFiles(version))
+    seen: set[tuple[str, str]] = set()
+    for path in beside_sidecars(root):
+        key = _key_at(path)
+        if key is None:
+            continue
+        for files in of_slot.get(key[:2], ()):
+            seen.add(key_of(files.version)[:2])
+            if key == key_of(files.version):
+                files.paths.append(path)
+            files.doubt = files.doubt or _doubt(path, files)
+            result = results_folder(path) / files.version.digest
+            if result.is_file() and (*key_of(files.version)[:2], files.version.digest) not in waiting:
+                files.results.append(result)
+    return [files for slot in sorted(seen) for files in of_slot[slot]]
+
+
+def _key_at(path: Path) -> Key | None:
+    actuation = actuation_beside(path)
+    return (actuation.asset, actuation.partition, actuation.generation) if actuation is not None else None
+
+
+def _is_in_place(path: Path) -> bool:
+    return path.parent.name not in (NEXT_FOLDER, VERSIONS_FOLDER)
+
+
+def _doubt(path: Path, old: OldFiles) -> str:
+    """Why the sidecar of a file in place may be stale: a write without a record, or a staged one. Otherwise empty."""
+    if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
+        return (
+            f"{path} may have been overwritten without a record, either in audit mode or while no policy"
+            " covered it."
+        )
+    if _is_in_place(path) and (staged := [*unfinished(path), *unfinished(path, sidecars=True)]):
+        return (
+            f"{staged[0]} is still staged. Wait for its step to finish, or read the asset in a step to"
+            " complete the interrupted write."
+        )
+    return ""

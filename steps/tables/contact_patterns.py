@@ -1,0 +1,308 @@
+"""Finds e-mail addresses, IBANs and international telephone numbers in text, and has the patterns that pick such rows.
+
+The libraries are imported only for a candidate. Each finder yields its values as `compared` spells them.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
+from string import ascii_letters, ascii_uppercase
+from typing import Any, Final
+
+from comity.node.client.column_schemas import ContactKind
+
+ROW_SEPARATOR: Final = "\0"
+"""Separates texts that are searched together. Unlike a line break, it is never part of a finding."""
+UNICODE_HYPHENS: Final = "\u2010\u2011"
+IBAN_LABELS: Final = ("iban", "ibannr", "account", "acct", "konto", "kontonr", "compte", "conto", "cuenta")
+"""An IBAN may directly follow these words. After other letters, it is more likely the end of an ID."""
+
+_FULL_WIDTH_OFFSET: Final = 0xFEE0
+_ASCII_EQUIVALENTS: Final = {
+    **dict.fromkeys(map(chr, range(0x2000, 0x2010)), " "),
+    **dict.fromkeys("\xa0\xad\u202f\u205f\u2060\u3000", " "),
+    **dict.fromkeys(UNICODE_HYPHENS, "-"),
+    # Unlike a hyphen, a dash does not join the words on either side.
+    **dict.fromkeys("\u2012\u2013\u2014\u2015\u2212", " "),
+    **{chr(ord(char) + _FULL_WIDTH_OFFSET): char for char in f"{ascii_letters}0123456789@+()./-"},
+}
+"""Unicode spaces, invisible separators, hyphens, dashes, and full-width characters."""
+_TYPOGRAPHIC: Final = re.compile(f"[{''.join(_ASCII_EQUIVALENTS)}]")
+_ESCAPED_TYPOGRAPHIC: Final = r"\\u(00[aA][0dD]|200|201[0-5]|20[25][fF]|2060|2212|3000|[fF][fF][0-5])"
+
+_WORD_START: Final = r"(^|[^0-9A-Za-z]|\\[bfnrt]|\\u....)"
+_WORD_START_OUTSIDE_UUID: Final = r"(^-?|[^0-9A-Za-z-]|[^0-9A-Fa-f]-|\\[bfnrt]-?|\\u....-?)"
+_IBAN_LABEL: Final = re.sub("[a-z]", lambda char: f"[{char[0]}{char[0].upper()}]", "|".join(IBAN_LABELS))
+"""The engines have no common flag for case-insensitive matching."""
+_GAP: Final = "[^!-,0-~]"
+"""Covers whitespace, hyphens, dots, and slashes, without escapes that differ between engines."""
+CANDIDATES: Final[Mapping[ContactKind, str]] = {
+    "e-mail addresses": r"(@|\\u0040|%40)[^ @]+\.[^ -@]",
+    "telephone numbers": r"(\+|\\u002[bB]) ?[(]?[1-9]([^0-9A-Za-z]*[0-9]){8}",
+    "IBANs": (
+        _WORD_START
+        + "[A-Za-z]{2}[0-9]{2}([^!-~]*[0-9A-Za-z]){11}|"
+        + f"({_IBAN_LABEL})[A-Za-z]{{2}} ?[0-9]{{2}}|"
+        + _WORD_START_OUTSIDE_UUID
+        + f"([A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}+[0-9A-Za-z]{{4}}){{2}}{_GAP}"
+        + f"|[A-Z]{{2}}([0-9]{{2}}[ .-]| [0-9]{{2}})({_GAP}*[0-9A-Za-z]){{11}})"
+    ),
+    "card numbers": _WORD_START + "[2-9][0-9]{3}([0-9]{2}[ -]?[0-9]{7}|[ .-]+[0-9]{3,6}[ .-]+[0-9]{3})",
+}
+"""Each normalized row with a finding matches the pattern of its kind, in RE2, Java, PostgreSQL, and Snowflake."""
+_ESCAPED_IBAN: Final = _WORD_START + rf"[A-Za-z]{{2}}[ .-]?[0-9]{{2}}({_GAP}*[0-9A-Za-z]){{0,10}}{_GAP}*\\"
+"""The start of an IBAN, up to a JSON escape that may stand for a line break or a slash."""
+ANY_CANDIDATE: Final = "|".join(
+    [*CANDIDATES.values(), _TYPOGRAPHIC.pattern, _ESCAPED_TYPOGRAPHIC, _ESCAPED_IBAN]
+)
+"""Engines don't normalize text, so they also return every row that `normalize_typography` would change."""
+LOOKALIKES: Final[Mapping[ContactKind, str]] = {
+    "e-mail addresses": r"^[^@]*@(v?[0-9]+\.[0-9][^@]*|[0-9]+x\.(png|jpe?g|gif|svg|webp)([?,)][^@]*)?)$",
+    "telephone numbers": r"^[^+]*\+[0-9]{5,}\.[0-9][^+]*$",
+    "IBANs": r"^([0-9a-f]{32,}|[0-9A-F]{32,})$",
+}
+"""Words that fill whole columns, and that the finders would reject one by one: versions, amounts and hashes."""
+
+_NUMBER_SEPARATORS: Final = re.compile(r"\(0\)|[\s()./+-]")
+
+_AFTER_AT: Final = re.compile(r"@([\w.-]{0,253})")
+_BEFORE_AT: Final = re.compile(r"@([\w.%+'-]{0,64})")
+"""For the reversed text: a pattern is fast only if it begins with a fixed sign. The lengths are those of RFC 5321."""
+_DOMAIN: Final = re.compile(
+    r"(?!v?\d+\.\d|[1-4]x\.(?!(?i:com|net|org|[a-z]{2})\b))(?:[^\W_][\w-]*\.)+(xn--[\w-]+|[^\W\d_]{2,})(?!\w)"
+)
+"""No version, as in `pkg@1.2.3-rc.final`, and no scale of a picture, as in `logo@2x.png`."""
+_FILE_ENDINGS: Final = re.compile(
+    r"png|jpe?g|gif|svg|webp|avif|heic|tiff?|bmp|ico|pdf|css|[cm]?js|json|csv|txt|html?|t?gz|service"
+)
+"""No top-level domain has one of these names."""
+
+_TELEPHONE: Final = re.compile(
+    r"\+(?<![0-9A-Za-z]\+)(?![0-9]{1,10},[0-9])\(?([1-9][0-9]{0,3}"
+    r"(?:(?: ?[0-9]{1,4}(?=\.))?(?:\.[0-9]{1,4}){2,6}(?![0-9])"
+    r"|(?:[ ()/-]{0,3}[0-9]){5,20}+(?!\.[0-9]|[A-Za-wyz])))"
+)
+"""Groups with dots, or with other separators. A single dot makes a fraction, and so does a comma after a few
+digits. An `x` begins an extension."""
+_AMBIGUOUS_TELEPHONE: Final = re.compile(
+    r"\+(?<![0-9A-Za-z]\+)"
+    r"(?: (?<![0-9A-Za-z)] \+ )| (?=\(?[0-9]{1,3}\)? [0-9(])| (?<![0-9)] \+ )(?=[0-9]{1,3}[(.-][0-9]{1,4}[ ).-]+[0-9])"
+    r"|(?=[0-9 ()/-]{1,24}\.[0-9])(?![0-9]++\.[0-9]++[^.]))\(?"
+    r"([1-9](?:(?:\.|[ ()/-]{0,3})[0-9]){8,20}+)(?![A-Za-wyz]|,[0-9]{2}\b)"
+)
+"""A space after the plus sign, as in a sum, or a dot among other separators, as in a decimal number. After a
+possible left operand, the country code must stand apart, and no operator may follow it."""
+_PLUS_AFTER_LETTER: Final = re.compile(r"\+(?<=[A-Za-z]\+)")
+_TELEPHONE_LABEL: Final = re.compile(
+    r"(?:(?<![A-Za-z])|(?<=[a-z]{2})(?=[A-Z]))"
+    r"(?i:t[eé]l|tlf|t[eé]l[eé](?:phone|fon[eo]?|foon|fax)|ph|(?:cell)?phone|fon|fax|mob|mobile?|m[oó]vil|cell"
+    r"|handy|gsm|sms|whatsapp|call|contact|kontakt|hotline)(?i:nr|no|number|nummer)?\Z"
+)
+"""A whole word or the last part of a camel-case name, so neither `hotel` nor `iPhone`."""
+_LABEL_CHARS_MAX: Final = len("telephonenumber")
+_SPACED_AFTER_WORD: Final = re.compile(
+    r"(?<=[^\W\d_]{2}[a-z])(?<!utc|gmt)\+[0-9]{1,3}"
+    r"(?!(?: [0-9]{3})++(?! ?[0-9])| [0-9]{4}[./-][0-9]{2}[./-]| [0-9]{2}[./-][0-9]{2}[./-][0-9]{4}) \(?[0-9]"
+)
+"""A country code that stands apart after any word, unless it starts an amount or precedes a date."""
+_DECIMAL: Final = re.compile(r"[0-9]++\.[0-9]++(?!\.).*|[^.]*\.[0-9]{1,3}+(?![0-9])[^.]*")
+_LEFT_OPERAND: Final = re.compile(r"[0-9A-Za-z)] \+ ")
+_AMOUNT: Final = re.compile(r"[0-9]{1,3}(?:[ .][0-9]{3})+|[0-9]+")
+_TELEPHONE_DIGITS: Final = range(9, 17)
+"""E.164 allows 15 digits, and some people add a national 0. Shorter numbers are rare, and look like amounts."""
+_AMOUNT_DIGITS_MAX: Final = 9
+"""A signed number below a billion is taken for an amount."""
+
+_IBAN: Final = re.compile(
+    r"\b[A-Za-z]{2}(?=([ .-]?(?!0[01]|99)[0-9]{2}(?:[ ./\n-]{0,3}[0-9A-Za-z]){11,31}))", re.ASCII
+)
+"""Check digits lie between 02 and 98."""
+_IBAN_LAYOUT: Final = re.compile(
+    r"\w{4}[\w \n]+|(?<![0-9A-Fa-f]-)(?:"
+    r"\w\w[ .-]?\d\d(?:[ .\n-]+\w{4})+(?:[ .\n-]+\w{1,3})?"
+    r"|(?<!/)\w{4}(?:[ /\n]+\w{4})+(?:[ /\n]+\w{1,3})?"
+    r"|[A-Z]{2}\d\d[ .-][^/]+"
+    r"|(?!NO)[A-Z]{2} [\w \n]+)"
+)
+"""Punctuation or a detached country code requires groups of four, or capitals. This rules out UUIDs, and phrases such
+as `at 2024-05-17...` or `ORDER NO 123...`, of which one in 97 has valid check digits. Slashes require
+groups of four that don't continue a path."""
+_ATTACHED_LABEL: Final = re.compile(
+    rf"(?:iban|(?:{'|'.join(IBAN_LABELS)})(?!no))(?=[a-z]{{2}} ?[0-9]{{2}})|(?<=[0-9])(?:bic|swift)",
+    re.IGNORECASE | re.ASCII,
+)
+"""The `no` in `accountno123` means number, not Norway."""
+_LINE_BREAK: Final = re.compile(r" *[\t-\r][\t-\r ]*")
+_HEX: Final = re.compile(r"[0-9A-F]+")
+_AS_DIGITS: Final = str.maketrans({letter: str(int(letter, 36)) for letter in ascii_uppercase})
+_IBAN_MODULUS: Final = 97
+
+
+def normalize_typography(text: str) -> str:
+    """Replace Unicode separators and full-width characters with the ASCII characters that the finders expect."""
+    position = 0
+    while match := _TYPOGRAPHIC.search(text, position):
+        text, position = text.replace(match[0], _ASCII_EQUIVALENTS[match[0]]), match.end()
+    return text
+
+
+def compared(value: str) -> str:
+    """A value as it is counted, and as `harmless` exempts it."""
+    value = normalize_typography(value)
+    return value.strip().lower() if "@" in value else _NUMBER_SEPARATORS.sub("", value).lower()
+
+
+def _addresses(text: str) -> Iterator[str]:
+    names = reversed(_BEFORE_AT.findall(text[::-1]))
+    domain_in = cache(_domain_in)
+    for backwards, after in zip(names, _AFTER_AT.findall(text), strict=True):
+        if not (domain := domain_in(after)):
+            continue
+        if name := backwards[::-1].lstrip(".'-"):
+            yield f"{name}@{domain}".lower()
+
+
+def _domain_in(text: str) -> str:
+    if not (match := _DOMAIN.match(text)):
+        return ""
+    return "" if _FILE_ENDINGS.fullmatch(match[1].lower()) else match[0]
+
+
+def _detach_plus_signs(text: str) -> str:
+    """Separate each plus sign from the preceding word, unless it could belong to a sum, a URL, or Base64."""
+    find_label = cache(_TELEPHONE_LABEL.search)
+
+    def detach(plus: re.Match[str]) -> str:
+        before = text[max(0, plus.start() - _LABEL_CHARS_MAX) : plus.start()]
+        word = before.removeprefix(before.rstrip(ascii_letters + "éÉóÓ"))
+        return ":+" if find_label(word) or _SPACED_AFTER_WORD.match(text, plus.start()) else "+"
+
+    return _PLUS_AFTER_LETTER.sub(detach, text)
+
+
+def _find_telephone_numbers(text: str) -> Iterator[str]:
+    text = _detach_plus_signs(text)
+    yield from _find_clear_numbers(text)
+    parse = cache(_parse_ambiguous_number)
+    for match in _AMBIGUOUS_TELEPHONE.finditer(text):
+        operand = _LEFT_OPERAND.match(text, max(0, match.start() - len("1 ")))
+        if number := parse(match[0], match[1], operand[0][0] if operand else ""):
+            yield number
+
+
+def _parse_ambiguous_number(whole: str, written: str, operand: str) -> str:
+    """Return the digits of an assigned number, or an empty string if the text reads as arithmetic.
+
+    `operand` is the last character of the word before a free-standing plus sign, if there is such a word.
+    """
+    if _DECIMAL.fullmatch(written):
+        return ""
+    groups, numbers = _split_number(written)
+    if _AMOUNT.fullmatch(written):
+        numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX and not operand.isdigit()]
+    if operand or "." in written:
+        numbers = [digits for digits in numbers if groups[0] == str(_parsed(digits).country_code)]
+    return "" if any(_find_clear_numbers(whole)) else next(filter(_is_assigned, numbers), "")
+
+
+def _split_number(written: str) -> tuple[list[str], list[str]]:
+    """Return the groups of digits, and the possible telephone numbers that they start with, longest first."""
+    groups = re.findall("[0-9]+", written.replace("(0)", " "))
+    # Another number may follow the telephone number.
+    starts = ("".join(groups[:end]) for end in range(len(groups), 0, -1))
+    return groups, [digits for digits in starts if _is_possible(digits[:4], len(digits))]
+
+
+def _find_clear_numbers(text: str) -> Iterator[str]:
+    for written in dict.fromkeys(_TELEPHONE.findall(text)):
+        groups, numbers = _split_number(written)
+        is_amount = bool(_AMOUNT.fullmatch(written))
+        if is_amount:
+            numbers = [digits for digits in numbers if len(digits) > _AMOUNT_DIGITS_MAX]
+        valid = next(filter(_is_assigned, numbers), None)
+        if valid:
+            yield valid
+        elif numbers and not is_amount and groups[0] == str(_parsed(numbers[0]).country_code):
+            # The country code stands apart, as people write it. The range may be newer than the library.
+            yield numbers[0]
+
+
+def _parsed(digits: str) -> Any:
+    import phonenumbers
+
+    try:
+        return phonenumbers.parse(f"+{digits}")
+    except phonenumbers.NumberParseException:
+        return phonenumbers.PhoneNumber(0, 0)
+
+
+@cache
+def _is_possible(start: str, digits: int) -> bool:
+    """Whether a country has numbers of this length. The cache holds no more than the first digits."""
+    if digits not in _TELEPHONE_DIGITS:
+        return False
+    import phonenumbers
+
+    reason = phonenumbers.is_possible_number_with_reason(_parsed(start.ljust(digits, "5")))
+    return reason == phonenumbers.ValidationResult.IS_POSSIBLE
+
+
+def _is_assigned(digits: str) -> bool:
+    import phonenumbers
+
+    return phonenumbers.is_valid_number(_parsed(digits))
+
+
+def _ibans(text: str) -> Iterator[str]:
+    is_iban = cache(_is_iban)
+    text = _LINE_BREAK.sub("\n", _ATTACHED_LABEL.sub(r" \g<0> ", text))
+    for match in _IBAN.finditer(text.replace("_", ROW_SEPARATOR)):
+        if not (length := _iban_length(match[0])):
+            continue
+        words, number, end = re.finditer(r"\w+", match[1]), match[0], match.end()
+        while len(number) < length and (word := next(words, None)):
+            number, end = number + word[0], match.end() + word.end()
+        if (
+            len(number) == length
+            and _IBAN_LAYOUT.fullmatch(text, match.start(), end)
+            and is_iban(number.upper())
+        ):
+            yield number.lower()
+
+
+@cache
+def _iban_length(country: str) -> int:
+    """The length of a country's IBANs; 0 if it has none."""
+    registry = importlib.import_module("stdnum.numdb").get("iban")
+    parts = re.findall("[0-9]+", registry.info(country.upper())[0][1].get("bban", ""))
+    return len("DE00") + sum(map(int, parts)) if parts else 0
+
+
+def _is_iban(number: str) -> bool:
+    """One random id in 97 has the right check digits. So ids of letters, and hexadecimal ids, need more evidence."""
+    # The library takes fifty times as long to reject a number.
+    if int((number[4:] + number[:4]).translate(_AS_DIGITS)) % _IBAN_MODULUS != 1:
+        return False
+    if 2 * sum(map(str.isdigit, number)) < len(number):
+        return False
+    library = importlib.import_module("stdnum.iban")
+    if not library.is_valid(number, check_country=False):
+        return False
+    if not _HEX.fullmatch(number):
+        return True
+    try:
+        library.validate(number)
+    except ValueError as error:
+        # The national check digits count. The library's list of banks may be out of date.
+        return not isinstance(error, library.InvalidChecksum)
+    return number[2:].isdigit()
+
+
+FINDERS: Final[Mapping[ContactKind, Callable[[str], Iterator[str]]]] = {
+    "e-mail addresses": _addresses,
+    "telephone numbers": _find_telephone_numbers,
+    "IBANs": _ibans,
+}

@@ -1,0 +1,51 @@
+"""Guesses whether the few values of a text column are names, postal addresses or national telephone numbers.
+
+Such values repeat in a table of orders, as labels do. A guess only changes a proposal of the review, and stops no step.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from comity.node.client.column_schemas import PERSONS
+
+_TELEPHONE: Final = re.compile(
+    r"(?<![\w./-])(?:\(?0[1-9]\d{0,4}\)?(?:[ /-]{0,3}\d){6,10}|0[1-9](?:\.\d\d){4}"
+    r"|\(?\d{3}\)?[ .-]\d{3}[ .-]\d{4})(?!\w)"
+)
+_DATE: Final = re.compile(r"\d\d?[/-]\d\d?[/-]\d{4}\b")
+_STREET: Final = (
+    r"(?:street|st|road|rd|avenue|ave|lane|ln|drive|boulevard|blvd|way|court|place|square|rue|via|calle|rua"
+    r"|\w*(?:stra(?:ß|ss)e|str|weg|platz|allee|gasse|straat|laan|gatan|vej))\b"
+)
+_ADDRESS: Final = re.compile(
+    rf"\b\d{{1,5}}[a-z]?,? (?:[^\W\d]+ ){{0,3}}{_STREET}|\b{_STREET}\.?(?: [^\W\d]+){{0,3}},? \d{{1,4}}[a-z]?\b"
+    r"|\d.*, \d{4,5} [^\W\d]",
+    re.IGNORECASE,
+)
+_PARTICLES: Final = frozenset({"al", "bin", "da", "de", "del", "den", "der", "di", "la", "le", "van", "von"})
+_NAME_WORD: Final = re.compile(r"[^\W\d_]+(?:[-'\u2019][^\W\d_]+)*[.,]?")
+_NAME_WORDS: Final = range(2, 5)
+_NAMES_MIN: Final = 3
+"""Two values such as "Credit Card" and "Bank Transfer" are rather labels."""
+_NAMES_SHARE: Final = 0.75
+"""A list of labels mostly has several of one word."""
+
+
+def resemblance(labels: Sequence[str]) -> str:
+    """What the different values of a column look like; empty if they look like labels."""
+    if any(_TELEPHONE.search(_DATE.sub("", label)) for label in labels):
+        return "telephone numbers"
+    if any(map(_ADDRESS.search, labels)):
+        return "postal addresses"
+    names = sum(map(_is_name, labels))
+    return PERSONS if names >= max(_NAMES_MIN, _NAMES_SHARE * len(labels)) else ""
+
+
+def _is_name(label: str) -> bool:
+    words = [word for word in label.split() if word not in _PARTICLES]
+    return len(words) in _NAME_WORDS and all(
+        word[0].isupper() and _NAME_WORD.fullmatch(word) for word in words
+    )

@@ -1,0 +1,208 @@
+"""Finds the columns and rows in any value, file or folder, so that a project's own store can be checked.
+
+Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, cast
+
+from comity.steps.tables import csv_cells
+from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd
+from comity.steps.tables.formats import is_batch_frame, is_spark, is_table
+from comity.steps.tables.open_file import AnyPath, files_below
+from comity.steps.tables.parquet_reader import ParquetReader
+
+_PARQUET: Final = b"PAR1"
+_LOGS: Final = ("_delta_log/", "metadata/")
+"""Folders of Delta and Iceberg. Their tables also keep files that are no longer a part of the table."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SeenTable:
+    """A table.
+
+    Attributes:
+        rows: counts the rows.
+        parts: gives the rows of some columns. A part lacks the columns that its file lacks.
+        frame: the data frame of Spark that has the rows, if there is one. It gives no parts.
+        schemas: gives the types of the parts, if they are known without the rows.
+    """
+
+    names: Sequence[str]
+    rows: Callable[[], int]
+    parts: Callable[[Sequence[str]], Iterable[Table]]
+    frame: Any = None
+    schemas: Callable[[], Iterable[Any]] | None = None
+
+
+def columns_in(value: Any) -> list[str] | None:
+    """The names of the columns of a table, of rows with named fields, or of several tables; None for other values.
+
+    A named index counts as columns. Nothing is computed.
+    """
+    if isinstance(value, pd.DataFrame):
+        return [*(str(name) for name in value.index.names if name is not None), *column_names(value)]
+    if is_query(value) or is_reader(value):
+        return list(value.collect_schema().names() if is_query(value) else value.schema.names)
+    if is_table(value) or (is_spark(value.__class__) and hasattr(value.__class__, "columns")):
+        return column_names(value)
+    if is_columnar(value):
+        return list(value)
+    if isinstance(value, Mapping):
+        return _all_names(map(columns_in, cast("Mapping[object, object]", value).values()))
+    if type(value) in (list, tuple):
+        return _all_names(map(_fields_of, value))
+    return None
+
+
+def is_columnar(value: Any) -> bool:
+    """Whether a value is a dict with a list of cells for each column."""
+    if type(value) is not dict or not value:
+        return False
+    columns = cast("dict[object, Any]", value)
+    return (
+        all(isinstance(name, str) and isinstance(cells, (list, tuple)) for name, cells in columns.items())
+        and len({len(cells) for cells in columns.values()}) == 1
+    )
+
+
+def _fields_of(row: Any) -> Sequence[str] | None:
+    kind: Any = row.__class__
+    if isinstance(row, Mapping):
+        return list(map(str, cast("Mapping[object, object]", row)))
+    if dataclasses.is_dataclass(kind):
+        return [*(field.name for field in dataclasses.fields(kind)), *getattr(row, "__dict__", ())]
+    if hasattr(kind, "model_fields"):
+        return [name for name, _ in row]
+    return columns_in(row) if is_table(row) else getattr(kind, "_fields", None)
+
+
+def _all_names(several: Iterable[Sequence[str] | None]) -> list[str] | None:
+    union: dict[str, None] = {}
+    for names in several:
+        if names is None:
+            return None
+        union.update(dict.fromkeys(names))
+    return list(union)
+
+
+def seen_in(value: Any) -> SeenTable | None:
+    """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
+    if isinstance(value, os.PathLike):
+        return seen_at(Path(cast("os.PathLike[str]", value)))
+    is_dataset = hasattr(value.__class__, "to_batches") and hasattr(value.__class__, "to_table")
+    names = list(value.schema.names) if is_dataset else columns_in(value)
+    if names is None:
+        return None
+
+    @cache
+    def whole() -> Any:
+        if is_spark(value.__class__):
+            raise TypeError("cannot load the whole table into memory, because Spark rows are never collected")
+        if isinstance(value, pd.DataFrame):
+            levels = [name for name in value.index.names if name is not None and name not in value.columns]
+            return (value.reset_index(levels) if levels else value).rename(columns=str)
+        return pa.table(value) if is_table(value) or is_reader(value) else pd.DataFrame(value)
+
+    def parts(some: Sequence[str]) -> list[Table]:
+        if is_dataset or is_query(value):
+            return [value.to_table(list(some)) if is_dataset else pa.table(value.select(some).collect())]
+        table = whole()
+        if isinstance(table, pd.DataFrame):
+            return [pa.table({name: array_of(table[name]) for name in some})]
+        return [table.select(some)]
+
+    def rows() -> int:
+        return sum(map(len, parts(names[:1]))) if is_dataset or is_query(value) else len(whole())
+
+    def schemas() -> list[Any]:
+        return [value.schema if is_dataset else pa.table(value.head(0).collect()).schema]
+
+    if is_batch_frame(value):
+        return SeenTable(names, cache(value.count), parts, value)
+    return SeenTable(names, rows, parts, schemas=schemas if is_dataset or is_query(value) else None)
+
+
+def with_count(value: Any) -> tuple[Any, Callable[[], int] | None]:
+    """A lazy value for a writer, and a function that counts its rows afterwards; None if the value has no table."""
+    if not is_reader(value):
+        seen = seen_in(value)
+        return value, None if seen is None else seen.rows
+    sizes = list[int]()
+
+    def noted(batch: Any) -> Any:
+        sizes.append(len(batch))
+        return batch
+
+    # A reader gives its rows once, and the writer may leave some of them.
+    reader = pa.RecordBatchReader.from_batches(value.schema, map(noted, value))
+    return reader, cache(lambda: sum(sizes) + sum(map(len, value)))
+
+
+def array_of(column: Any) -> Any:
+    """A column of pandas in Arrow; as texts if its cells have no common type."""
+    try:
+        return pa.array(column, from_pandas=True)
+    except (pa.ArrowException, OverflowError):
+        # Old and new rows may differ in their type.
+        return pa.array(column.astype(str), pa.string(), mask=column.isna().to_numpy())
+
+
+def seen_at(path: AnyPath, *, csv: bool = True) -> SeenTable | None:
+    """The table in a file, or in all files of a folder; None unless each file is Parquet or, with `csv`, CSV."""
+    files: list[tuple[Callable[[Sequence[str]], Table], Sequence[str], dict[str, str]]] = []
+    rows, schemas = 0, list[Any]()
+    with contextlib.suppress(OSError, pa.ArrowException, ValueError):
+        for below, file in files_below(path):
+            if below.startswith(_LOGS):
+                return None
+            with file.open("rb") as opened:
+                is_parquet = opened.read(len(_PARQUET)) == _PARQUET
+                described = ParquetReader(opened) if is_parquet else None
+            if described is not None:
+                schemas.append(described.footer_schema)
+                columns, count = schemas[-1].names, described.rows
+            elif csv and file.suffix.lower() == ".csv":
+                table = _csv_cells(file, None)
+                columns, count = table.column_names, table.num_rows
+            elif below and file.name.startswith(("_", ".")):
+                # Marks and checksums of the writer, such as `_SUCCESS`.
+                continue
+            else:
+                return None
+            # A folder such as `country=NO` holds the value of a column.
+            keys = dict(part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
+            files.append((partial(_parquet_cells if is_parquet else _csv_cells, file), columns, keys))
+            rows += count
+
+        def parts(wanted: Sequence[str]) -> Iterator[Table]:
+            for read, in_file, keys in files:
+                table = read([name for name in wanted if name in in_file])
+                for name in (name for name in wanted if name in keys and name not in in_file):
+                    table = table.append_column(name, pa.repeat(keys[name], table.num_rows))
+                yield table
+
+        names = _all_names([*columns, *keys] for _, columns, keys in files)
+        return SeenTable(names or (), lambda: rows, parts, schemas=lambda: schemas) if files else None
+    return None
+
+
+def _parquet_cells(file: AnyPath, names: Sequence[str]) -> Table:
+    with file.open("rb") as opened:
+        return ParquetReader(opened).read(list(names))
+
+
+def _csv_cells(file: AnyPath, names: Sequence[str] | None) -> Table:
+    from comity.steps.tables.csv_normalization import with_commas
+
+    with file.open("rb") as opened:
+        frame = csv_cells.text_frame(with_commas(opened.read()))
+    table = pa.table({name: array_of(frame[name]) for name in frame.columns})
+    return table if names is None else table.select(names)
